@@ -39,6 +39,7 @@ _REMEDIES: dict[int, str] = {
     Code.TENANT_QUOTA_EXCEEDED: "the tenant's quota is used up: raise it, or use another tenant_id",
     Code.TENANT_NOT_REGISTERED: "register the tenant with the master, or correct tenant_id",
     Code.TRANSFER_FAIL: UNREACHABLE,
+    Code.LEASE_EXPIRED: "raise the master's --default_kv_lease_ttl",
     Code.RPC_FAIL: "the master does not answer: see its log, and whether master_server_address is right",
     Code.RPC_TIMEOUT: "the master does not answer in time: see its log and the network",
 }
@@ -79,7 +80,7 @@ class _Test:
         self._memory[:OBJECT_BYTES] = secrets.token_bytes(OBJECT_BYTES)
         self._base = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
         self._step = "register"
-        self._owner_may_be_dead = False
+        self._is_worth_retrying = False
 
     def run(self) -> bool:
         self._client.register(self._base, len(self._memory))
@@ -89,14 +90,14 @@ class _Test:
                 try:
                     return self._attempt(f"{self._keys.prefix()}{MARK}{secrets.token_hex(8)}")
                 except StoreError:
-                    if not self._owner_may_be_dead or running_time() >= deadline:
+                    if not self._is_worth_retrying or running_time() >= deadline:
                         raise
                 time.sleep(RETRY_PAUSE_S)
         finally:
             self._client.unregister(self._base)
 
     def _attempt(self, key: str) -> bool:
-        self._owner_may_be_dead = False
+        self._is_worth_retrying = False
         try:
             self._step = "put"
             answer = self._put(key)
@@ -128,8 +129,10 @@ class _Test:
     def _expect(self, wanted: int, answer: list[int]) -> None:
         if answer == [wanted]:
             return
-        # The transfer found nobody, or the object has left with its owner.
-        self._owner_may_be_dead = any(code in (0, Code.TRANSFER_FAIL) or is_missing(code) for code in answer)
+        # The transfer found nobody, the object has left with its owner, or this process stood still during its read.
+        self._is_worth_retrying = any(
+            code in (0, Code.TRANSFER_FAIL, Code.LEASE_EXPIRED) or is_missing(code) for code in answer
+        )
         if len(answer) != 1 or answer[0] >= 0:
             raise self.failure(None, f"answered {answer!r:.100} where [{wanted}] was due; use a supported Mooncake")
         raise self.failure(answer[0], remedy_for(answer[0]))

@@ -52,6 +52,7 @@ def test_a_store_that_works_passes_and_nothing_is_left_behind(full_for, monkeypa
         ("exists", {"code": -900}, "exist", -900, "master"),
         ("put", {"code": 0}, "exist", None, r"answered \[0\] where \[1\]"),
         ("get", {"code": -800}, "get", -800, "local_hostname"),
+        ("get", {"code": -707}, "get", -707, "default_kv_lease_ttl"),
         ("get", {"code": 17}, "get", None, r"answered \[17\]"),
         ("get", {"code": selftest.OBJECT_BYTES}, "compare", None, "do not use this store"),
         ("remove", {"code": -706, "transfer": True}, "remove", -706, "so remove it later"),
@@ -80,6 +81,12 @@ def test_an_owner_that_has_just_died_does_not_fail_the_test(monkeypatch, step, c
     store = Store(step, 3, code=code)
     assert self_test(store, KEYS)
     assert len(set(store.put_keys())) == 4, "a key whose put has failed may still be taken"
+    assert (store.backend.objects, store.registered) == ({}, {})
+
+
+def test_a_pause_that_outlasts_the_lease_of_the_read_does_not_fail_the_test():
+    store = Store("get", code=-707)
+    assert self_test(store, KEYS)
     assert (store.backend.objects, store.registered) == ({}, {})
 
 
