@@ -99,6 +99,11 @@ class EngineProcess(subprocess.Popen[str]):
         assert self.stdout is not None
         return int(self.stdout.readline())
 
+    def __exit__(self, error_type, *details) -> None:
+        if error_type is not None:
+            self.kill()  # or a failed test would wait for a script that ignores the end of its input
+        super().__exit__(error_type, *details)
+
 
 LEASE = f"""
 import sys
@@ -536,9 +541,10 @@ def test_a_program_that_a_process_becomes_has_its_attachment(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("end", ["store.release(); signal.pause()", "os.kill(os.getpid(), signal.SIGKILL)"])
 def test_a_forked_child_does_not_hold_the_attachment(tmp_path: Path, end: str) -> None:
-    fork = f"import os, signal\nif not os.fork():\n    sys.stdin.read(); os._exit(0)\n{end}"
+    fork = f"import os, signal\nsys.stdin.readline()\nif not os.fork():\n    sys.stdin.read(); os._exit(0)\n{end}"
     with EngineProcess(tmp_path, LEASE.replace("sys.stdin.read()", fork)) as engine:
         exits = Exits(engine.daemon())
+        print("the daemon is watched, so it may end now", file=engine.stdin, flush=True)
         assert exits.wait(HANG_S)
         engine.kill()
 
