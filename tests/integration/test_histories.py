@@ -83,6 +83,8 @@ class Host:
         held = self.engine.pool.get_new_blocks(1)
         assert not self.core.reset_prefix_cache(reset_connector=True)
         self.engine.pool.free_blocks(held)
+        if not any(block.block_hash for block in self.engine.pool.blocks):  # kvledger has evicted what vLLM kept
+            self._cached.clear()
 
     def pause(self) -> None:
         self.core.pause_scheduler()
