@@ -100,6 +100,7 @@ class Machine(RuleBasedStateMachine):
         self._context: Any = None
         self._driver: driver.Driver | None = None
         self._broken = False
+        self._had_late_copy = False
 
     @initialize(shape=st.integers(0, 3), first=FIRST)
     def start(self, shape: int, first: list[Any]) -> None:
@@ -136,6 +137,7 @@ class Machine(RuleBasedStateMachine):
         try:
             self._driver.do(action, **arguments)
             self.tally.actions[action] += 1
+            self._had_late_copy |= self.knows("late")  # such a copy may land before the run ends
         except Impossible:
             self.tally.impossible[action] += 1
         except BaseException:
@@ -170,7 +172,7 @@ class Machine(RuleBasedStateMachine):
             "load": bool(engine.attempts),
             "id reused": bool(engine.ended),
             "call held": bool(engine.world.held()),
-            "late copy": bool(engine.world.late()),
+            "late copy": self._had_late_copy,
             "store": any(t.operation == "put" for t in engine.world.transfers),
             "damaged object read": engine.world.damage_was_read,
             "weights changed": bool(engine.weights),
