@@ -58,6 +58,13 @@ class Turn(NamedTuple):
     scheduler_cpu_s: float
 
 
+def keepers_of(rank_side: Any) -> list[Any]:
+    """`--against` also runs releases up to 0.6.0, whose ranks have at most one keeper."""
+    if hasattr(rank_side, "keepers"):
+        return list(rank_side.keepers)
+    return [] if rank_side.keeper is None else [rank_side.keeper]
+
+
 def kv_memory(shape: compat.Shape, *, blocks_first: bool = False) -> torch.Tensor:
     """All layers in one allocation, as vLLM makes them. The first index is the layer, whatever the order in memory."""
     block = (*([shape.heads] if shape.heads else []), shape.block_size, 2 * shape.cell_floats)
@@ -163,7 +170,7 @@ class BenchEngine(WithoutModel):
         Raises:
             TimeoutError: that took too long.
         """
-        keepers = self._rank.rank_side.keepers if self.side == KVLEDGER else []
+        keepers = keepers_of(self._rank.rank_side) if self.side == KVLEDGER else []
         if not all(keeper.wait_idle(BOUND_S) for keeper in keepers):
             raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
 

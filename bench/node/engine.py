@@ -19,7 +19,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
 from bench.connectors import CONNECTORS, extra_config, new_cluster, on_store
-from bench.engine import BOUND_S, IDLE_STEP_S, kv_memory
+from bench.engine import BOUND_S, IDLE_STEP_S, keepers_of, kv_memory
 from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.node.gpu import Event, Timetable, sleep_until
 from bench.node.models import Model
@@ -222,9 +222,7 @@ class Node(WithoutModel):
         """End all requests, transfers and work on the folder."""
         self.run_until(lambda: not self.scheduler.has_requests() and not self._in_flight)
         sides = [rank.rank_side for rank in self._ranks if self.side == KVLEDGER]
-        # `--against` runs earlier releases, which have at most one keeper.
-        keepers = [one for side in sides for one in (side.keepers if hasattr(side, "keepers") else [side.keeper])]
-        if not all(keeper.wait_idle(BOUND_S) for keeper in keepers if keeper):
+        if not all(keeper.wait_idle(BOUND_S) for side in sides for keeper in keepers_of(side)):
             raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
 
     def require_hit(self, request: Any, least: int) -> None:
