@@ -278,7 +278,7 @@ class Fleet:
         self._note_mishaps(clients.values())
         self._seen["blocks: stored and read back"] += self._read_back()
         for number, client in clients.items():
-            self._check_answer(number, client)
+            self._check_answer(number, client, clients.values())
             self._check_receipt(number, client)
             self._count(client)
         self._check_health()
@@ -346,8 +346,13 @@ class Fleet:
                 tiers = filter(None, [self._setup.tier, "disk_dir" in self._setup.settings and "folder"])
                 self._seen[f"hits: demanded of the {' or '.join(tiers)}"] += 1
 
-    def _check_answer(self, number: int, client: Client) -> None:
-        is_mistake_of_vllm = client.keeps_dropped_token or client.turn.engine in self._may_be_wrong
+    def _check_answer(self, number: int, client: Client, concurrent: Iterable[Client]) -> None:
+        """`concurrent` has all requests since the engines were last idle, including this request."""
+        # vLLM can give a session's new block to another request in the very step that hashes it, before kvledger evicts it.
+        may_read_dropped_token = any(
+            other.keeps_dropped_token and other.engine is client.engine for other in concurrent
+        )
+        is_mistake_of_vllm = may_read_dropped_token or client.turn.engine in self._may_be_wrong
         if client.answer.wrong and not is_mistake_of_vllm:
             raise Finding("wrong KV", f"turn {number} computed on it: {client.answer.wrong[0]}")
         if client.answer.is_mixed and client.circle and not is_mistake_of_vllm:
