@@ -85,6 +85,12 @@ class Client:
         model = self.engine.model
         return bool(self.turn.streams and (model.state_groups or model.config.num_prefill_lookahead_tokens))
 
+    def may_read_dropped_token_of(self, session: "Client") -> bool:
+        """vLLM can give a session's new block to a request with the same beginning, before kvledger evicts that block."""
+        shared = session.first.prompt
+        begins_alike = [*self.text.prompt, *self.text.reply][: len(shared)] == shared
+        return session.keeps_dropped_token and session.engine is self.engine and begins_alike
+
     def runs_with(self, tokens: int) -> bool:
         return self.request.status is RequestStatus.RUNNING and self.request.num_output_tokens >= tokens
 

@@ -348,10 +348,7 @@ class Fleet:
 
     def _check_answer(self, number: int, client: Client, concurrent: Iterable[Client]) -> None:
         """`concurrent` has all requests since the engines were last idle, including this request."""
-        # vLLM can give a session's new block to another request in the very step that hashes it, before kvledger evicts it.
-        may_read_dropped_token = any(
-            other.keeps_dropped_token and other.engine is client.engine for other in concurrent
-        )
+        may_read_dropped_token = any(map(client.may_read_dropped_token_of, concurrent))
         is_mistake_of_vllm = may_read_dropped_token or client.turn.engine in self._may_be_wrong
         if client.answer.wrong and not is_mistake_of_vllm:
             raise Finding("wrong KV", f"turn {number} computed on it: {client.answer.wrong[0]}")
