@@ -90,6 +90,8 @@ class GroupPlan:
     """To make these groups anew, vLLM runs so many tokens at the end of a hit through the model again."""
     ahead: int = 0
     """How many tokens behind a block its content depends on, in groups that read ahead."""
+    has_draft: bool = False
+    """Whether the engine decodes speculatively. The draft need not have KV: it may be made of n-grams."""
     last_chunk: int = 0
     """With batch invariance, so many tokens must follow a hit or a fork. vLLM never schedules a shorter last chunk."""
     mixes_drafts: bool = False

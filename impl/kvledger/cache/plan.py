@@ -111,6 +111,7 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         other_groups=len(theirs) - len(groups),
         replay_tokens=max(group.replay_tokens for group in theirs),
         ahead=ahead,
+        has_draft=vllm_config.speculative_config is not None,
         last_chunk=2 if any(group.aligns_chunks for group in theirs) else 0,
         mixes_drafts=bool(drafting) and not hashes_what_drafts_read(vllm_config),
         core_unit=core_unit,

@@ -185,7 +185,7 @@ class ConfirmedBlocks:
         self._admitted[request] = block_ids
 
     def dropped_token(self, request: "Request") -> None:
-        """A streaming-input session goes on without its last sampled token, on KV that may have read that token."""
+        """A streaming-input session goes on without its last sampled token, on KV that may not fit the tokens that remain."""
         writer = self._writers[request]
         if writer.first_step is not None:
             writer.is_sound = False

@@ -328,7 +328,7 @@ class SchedulerSide(OldSchedulerCalls):
         if load is None and not trusts_siblings:
             self.confirmed.distrust_load(request)
         admission = self._admissions.current(request)
-        if request.resumable and self._has_read_dropped_token(admission):
+        if request.resumable and self._may_resume_wrongly(admission):
             self.confirmed.dropped_token(request)
         # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
         if request.num_computed_tokens == 0 or admission is None:
@@ -342,10 +342,14 @@ class SchedulerSide(OldSchedulerCalls):
         self.changes.admitted(request)
         return load
 
-    def _has_read_dropped_token(self, admission: Admission | None) -> bool:
-        """For a streaming-input session's next input. vLLM rewinds neither a draft nor a recurrent state (contract G37)."""
+    def _may_resume_wrongly(self, admission: Admission | None) -> bool:
+        """For a streaming-input session's next input (contract G37).
+
+        vLLM rewinds neither a draft nor a recurrent state. It also forgets which state the accepted draft tokens have left.
+        """
         went_further = admission is None or admission.planned > admission.request.num_computed_tokens
-        return bool(self._plan.ahead or (self._plan.recurrent and went_further))
+        has_wrong_state = self._plan.recurrent and (went_further or self._plan.has_draft)
+        return bool(self._plan.ahead or has_wrong_state)
 
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
         """The jobs of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.

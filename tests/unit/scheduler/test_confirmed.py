@@ -182,12 +182,18 @@ def test_the_verdicts_in_the_plan_of_a_failed_step_are_told_again(core):
 
 
 @pytest.mark.parametrize(
-    ("group", "ahead", "rewound", "is_right"),
-    [(WINDOW, 0, 1, True), (STATE, 0, 1, False), (STATE, 0, 0, True), (WINDOW, 1, 0, False)],
-    ids=["plain", "state", "state that stopped in time", "draft"],
+    ("group", "facts", "rewound", "is_right"),
+    [
+        pytest.param(WINDOW, {}, 1, True, id="plain"),
+        pytest.param(STATE, {}, 1, False, id="state"),
+        pytest.param(STATE, {}, 0, True, id="state that stopped in time"),
+        pytest.param(WINDOW, {"has_draft": True, "ahead": 1}, 0, False, id="draft"),
+        pytest.param(WINDOW, {"has_draft": True}, 1, True, id="n-grams"),
+        pytest.param(STATE, {"has_draft": True}, 0, False, id="state and n-grams"),
+    ],
 )
-def test_a_session_goes_on_unconfirmed_if_its_kv_may_have_read_the_dropped_token(group, ahead, rewound, is_right):
-    core = Core(group, ahead=ahead)
+def test_a_session_goes_on_unconfirmed_if_its_kv_may_not_fit_its_tokens(group, facts, rewound, is_right):
+    core = Core(group, **facts)
     session = core.add(prompt=9)
     session.resumable = True
     core.step(session, 2)
