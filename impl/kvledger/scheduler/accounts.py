@@ -16,6 +16,7 @@ from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
 from kvledger.vllm_glue import reach
+from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:
     from kvledger.scheduler.lookup.request_lookups import PendingLookup
@@ -77,6 +78,10 @@ class Accounts:
 
     def admitted(self, state: RequestState, load: AcceptedLoad | None) -> None:
         """vLLM admits a request a second time after its load. It asks for a new offer only if nothing has arrived."""
+        if state.offer is None and state.admitted is None and skips_hits(state.request):
+            # vLLM admits such a request even if a connector has told it to ask later.
+            may_load = self._options.of(state.request).load
+            self.offered(state, 0, 0, Reason.NEEDS_ALL_TOKENS if may_load else Reason.REQUEST_OPTION)
         sources = state.offer
         if sources is not None and sources.load_began is None:
             sources.admitted_at = time.time()
