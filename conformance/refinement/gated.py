@@ -83,7 +83,8 @@ class Deployment:
 
 def kv_bytes(content: Content, rank: int) -> bytes:
     """The bytes of a block, layer after layer. They differ for every content, rank, layer and token."""
-    return hashlib.shake_128(repr((content, rank)).encode()).digest(len(LAYERS) * LAYER_BYTES)
+    noise = hashlib.shake_128(repr((content, rank)).encode()).digest(len(LAYERS) * LAYER_BYTES)
+    return bytes(byte & 0xBF for byte in noise)  # finite as floats, because a save refuses NaN
 
 
 @dataclass(eq=False)

@@ -19,11 +19,12 @@ def finish(device: torch.device) -> None:
 
 
 class Cache:
-    """A cache full of random bytes, of which none is 0."""
+    """A cache full of random bytes, of which none is 0. As numbers they are finite, because a save refuses NaN."""
 
     def __init__(self, device: torch.device, order: str, blocks: int, dtype: str = "bf16", heads: int = 1) -> None:
         sizes = {"L": LAYERS, "B": blocks, "H": heads, "N": TOKENS, "C": CONTENT[device.type] * DTYPES[dtype].itemsize}
         memory = torch.randint(1, 256, [sizes[letter] for letter in order], dtype=torch.uint8, device=device)
+        memory.bitwise_and_(0xBF).clamp_(min=1)  # without the exponent's highest bit
         self.device = device
         self.blocks = memory.permute([order.index(letter) for letter in "BLHNC"])
         self.layers = {f"layer{n}": self.blocks[:, n].view(DTYPES[dtype]) for n in range(LAYERS)}

@@ -345,7 +345,7 @@ def make_group(names: list[str], window: int | None, *, latent: bool = False, **
     floats = 2 * cell["block_size"] * cell["num_kv_heads"] * cell["head_size"]
     state = {"shapes": ((floats,),), "dtypes": (torch.float32,), "block_size": cell["block_size"]}
     if latent:  # one vector in place of keys and values
-        cell |= {"head_size": 2 * cell["head_size"], "max_tp_shards": 1}
+        cell |= {"head_size": 2 * cell["head_size"], "max_tp_shards": 1, "cache_dtype_str": "auto"}
     if RELEASE < (0, 35):
         if window == STATE:
             spec = specs.MambaSpec(**state, mamba_cache_mode="align")

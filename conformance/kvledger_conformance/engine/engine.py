@@ -23,7 +23,7 @@ from kvledger_conformance import stream
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.copies import Copies
 from kvledger_conformance.engine.forward import Flight, Forward, context_of, works_of
-from kvledger_conformance.engine.memory import Rank
+from kvledger_conformance.engine.memory import GARBAGE, Rank
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import WRONG_KV, SuiteError, Violation, require
 from kvledger_conformance.store.transfer import Transfer, read_segments
@@ -293,7 +293,7 @@ class Engine:
         self.puts.append(Put(key, data, rank, weights))
         got = _images(data, self.shape.slots)
         if name is None:
-            wrong = any(c in (-7, 0) for image in got for c in image)
+            wrong = any(c in (GARBAGE, 0) for image in got for c in image)
         else:
             wrong = True
             for layers in self.shape.groups.values():

@@ -12,7 +12,8 @@ from kvledger_conformance.engine.hooks import Hooks, attach
 from kvledger_conformance.store.world import World
 from kvledger_conformance.stream import Stream
 
-GARBAGE = -7
+GARBAGE = -0x4111_1111_4111_1111
+"""No right cell is negative. As float32, these are two finite numbers."""
 
 
 @dataclass
@@ -43,7 +44,11 @@ class Rank:
         whole = [memory] if compat.ONE_ALLOCATION else parts
         world.memory += [(one.data_ptr(), one.nbytes, f"rank{index}") for one in whole if places]
         tensors = {shape.layers[x]: compat.layer_view(parts[at], state=shape.is_state(x)) for x, at in places.items()}
-        layers = {name: SimpleNamespace(layer_name=name, kv_cache=view) for name, view in tensors.items()}
+        drafts = {shape.layers[x] for x in places if shape.is_draft(x)}
+        layers = {
+            name: SimpleNamespace(layer_name=name, kv_cache=view, is_draft_layer=name in drafts)
+            for name, view in tensors.items()
+        }
         config.compilation_config.static_forward_context = layers
         cells = {
             (layer, head): parts[at].numpy()[:, i, :, 0]

@@ -12,6 +12,8 @@ import itertools
 from collections.abc import Sequence
 
 MASK = (1 << 62) - 1
+FINITE = MASK & ~(1 << 30)
+"""A connector sees a cell as two float32 numbers, and may refuse NaN. So neither number has its exponent's highest bit."""
 LAYERS = ("layer0", "layer1")
 VOCABULARY = 500
 
@@ -19,7 +21,7 @@ VOCABULARY = 500
 def cell(previous: int, token: int) -> int:
     """KV of one position."""
     x = (previous * 6364136223846793005 + (token + 1) * 1442695040888963407) & MASK
-    return (x ^ (x >> 29)) & MASK
+    return (x ^ (x >> 29)) & FINITE
 
 
 def seed(layer: int, rank: int, weights: int) -> int:
