@@ -26,6 +26,17 @@ groups:
           summary: "{{ $labels.instance }}: a KV block was released while it was being saved"
           runbook: docs/guides/monitoring.md#kvledgerrulebroken
 
+      - alert: KvledgerNaN
+        expr: >-
+          sum by (job, instance, engine) (
+          increase(vllm:kvledger_faults_total{fault="NaN in KV"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault="NaN in KV"}
+          unless vllm:kvledger_faults_total{fault="NaN in KV"} offset 1h))
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: the engine has NaN in its KV cache, so its output may be wrong"
+          runbook: docs/guides/monitoring.md#kvledgernan
+
       - alert: KvledgerRanksDiffer
         expr: vllm:kvledger_faults_total{fault="ranks are not copies"} > 0
         labels: { severity: critical }

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from kvledger.cache.floats import Floats
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Report, StepPlan
@@ -38,7 +39,8 @@ class BareRank:
         self.bad_blocks: list[int] = []
         """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
         self.side = RankSide(settings=settings, rank=rank, keys=keys, client=client, **parts)
-        self.side.register({0: caches} if caches else {}, blocks)
+        floats = {name: Floats(cache.dtype) for name, cache in caches.items() if cache.is_floating_point()}
+        self.side.register({0: caches} if caches else {}, blocks, floats=floats)
 
     @property
     def threads(self) -> Any:

@@ -221,6 +221,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         meta = connector_output.kv_connector_worker_meta
         if isinstance(meta, LedgerWorkerMetadata):
             self.scheduler_side.compare_copies(meta.samples)
+            self.scheduler_side.found_nan(meta.nan_blocks)
             self.scheduler_side.time_loads(meta.load_seconds)
             self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             self.scheduler_side.lose(meta.dead_kinds)
@@ -338,6 +339,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             abandoned=results.abandoned,
             load_seconds=results.load_seconds,
             samples=results.samples,
+            nan_blocks=results.nan_blocks,
         )
         self._message = news if self._message is None else self._message.aggregate(news)
 

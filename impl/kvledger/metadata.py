@@ -78,6 +78,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """A reported load, and the time that a rank needed for it. No rule of the protocol depends on this."""
     samples: tuple[Sample, ...] = ()
     """The answers to `StepPlan.samples`."""
+    nan_blocks: tuple[tuple[int, int], ...] = ()
+    """A save in which a rank has found NaN, and the position of that block."""
 
     @classmethod
     def of(
@@ -88,6 +90,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         abandoned: Iterable[Abandoned] = (),
         load_seconds: Iterable[tuple[int, float]] = (),
         samples: Iterable[Sample] = (),
+        nan_blocks: Iterable[tuple[int, int]] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said, copies = (
@@ -107,6 +110,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple(abandoned),
             tuple(load_seconds),
             tuple(samples),
+            tuple(nan_blocks),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -124,6 +128,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             self.abandoned + other.abandoned,
             self.load_seconds + other.load_seconds,
             self.samples + other.samples,
+            self.nan_blocks + other.nan_blocks,
         )
 
     def reports(self) -> list[Report]:

@@ -14,6 +14,7 @@ import vllm
 from vllm.config import get_current_vllm_config_or_none
 
 from kvledger.assembly import Parts
+from kvledger.cache.floats import plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import share_heads
@@ -195,8 +196,9 @@ class Sides:
             if self._plan.groups:
                 ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
+            floats = plain_floats(self._vllm_config, self._kv_cache_config) if self._plan.groups else {}
             with self._lines.once():
-                register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys)
+                register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys, floats)
                 # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
                 if self._parts.self_tests and side.threads is not None and side.reaches_store():
                     check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)

@@ -104,6 +104,7 @@ WELL = {
 
 ILL = {
     "KvledgerWrongBytes": {'faults_total{rank="0",fault="get wrong checksum"}': "_x170 1x10"},
+    "KvledgerNaN": {'faults_total{rank="0",fault="NaN in KV"}': "_x170 1x10"},
     "KvledgerRanksDiffer": {'faults_total{rank="scheduler",fault="ranks are not copies"}': "_x170 1x10"},
     "KvledgerRuleBroken": {'faults_total{rank="scheduler",fault="pinned block changed"}': "_x170 1x10"},
     "KvledgerLaneDown": {'lane_up{rank="0",lane="put"}': "1x170 0x10"},

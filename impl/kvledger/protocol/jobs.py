@@ -101,6 +101,8 @@ class Job(Struct, frozen=True, gc=False):
     """The name of the tier for each of `from_disk`. Empty means the disk tier."""
     copy_up: frozenset[int] = frozenset()
     """Of `from_disk`, the positions that no save will bring into the store's memory. The ranks put what they read of them."""
+    partial: tuple[int, ...] = ()
+    """Stores: the positions of attention blocks that are only partly filled. Their unused slots can hold any bits."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -178,7 +180,7 @@ class StepPlan(Struct, frozen=True, gc=False):
     cancelled: tuple[int, ...] = ()
     """For `RankDrop`: the ids of loads that nobody waits for any more, and of held stores that are refused."""
     discard: tuple[Job, ...] = ()
-    """Finished store jobs whose blocks changed while they were pinned. The ranks remove their objects."""
+    """Finished store jobs whose blocks changed while they were pinned, or were computed on NaN. The ranks remove their objects."""
     forward: bool = True
     """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""
     samples: tuple[tuple[int, int], ...] = ()

@@ -10,9 +10,12 @@ confirmed. A refused block also leaves vLLM's cache, so that no further request 
 A mark also says with which weights its blocks were computed. After new weights, the old blocks and all blocks on top of them are
 not saved. They stay in vLLM's cache, because a trainer may want that (`old` in the model `Epochs`).
 
+A rank may find NaN in a confirmed block. All blocks of that admission then lose their marks, and so do the blocks on top of them.
+
 The work here follows the blocks that get a hash, so a request that decodes within a block costs nothing.
 """
 
+import itertools
 import logging
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
@@ -31,7 +34,9 @@ if TYPE_CHECKING:
 TAKEN_BACK = "step taken back"
 STEP_FAILED = "step failed"
 UNCONFIRMED = "unconfirmed blocks"
+ON_NAN = "computed on NaN"
 _CAUSES = {
+    ON_NAN: "a request has NaN in its KV, or has hit blocks of such a request",
     TAKEN_BACK: "vLLM has cached blocks for a step, and has then preempted their request before that step",
     STEP_FAILED: "the output of a step has never arrived",
     UNCONFIRMED: "a request has computed on KV that nothing has confirmed, or on a token that vLLM has dropped",
@@ -60,6 +65,8 @@ class Mark:
     """See `note_names`."""
     weights: int = 0
     """The number of the oldest weights that went into the blocks. This is final when the mark is confirmed."""
+    author: "Writer | None" = None
+    """Of a confirmed mark: the admission that has computed or loaded its bytes."""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +83,11 @@ class Writer:
     """The number of the oldest weights that went into its KV."""
     adapter_path: str | None = None
     trusts_load: bool = True
+    number: int = field(default_factory=itertools.count().__next__)
+    """A later admission has a higher number."""
+    sources: Collection[int] = ()
+    """The admissions whose blocks it has hit, once `rests_on` is checked. Their numbers keep no earlier writer alive."""
+    on_nan: bool = False
 
 
 @dataclass(slots=True)
@@ -109,6 +121,8 @@ class ConfirmedBlocks:
         self._bad_targets: set[int] = set()
         self._savers: dict[int, Writer] = {}
         """By store job, until the ranks hear of the job."""
+        self._open_saves: dict[int, tuple[Job, Writer]] = {}
+        """By store job, until all ranks have reported the job."""
         self._in_flight: deque[_Step] = deque()
         self._last_step = 0
         self._last_failed_step = 0
@@ -255,6 +269,13 @@ class ConfirmedBlocks:
     def emitted(self, job: Job, request: "Request") -> None:
         """The job saves blocks of the request's newest admission."""
         self._savers[job.job_id] = self._writers[request]
+        self._open_saves[job.job_id] = job, self._writers[request]
+
+    def is_open(self, job_id: int) -> bool:
+        return job_id in self._open_saves
+
+    def settled(self, job: Job) -> None:
+        self._open_saves.pop(job.job_id, None)
 
     def dropped(self, job: Job) -> None:
         """No rank will hear of this job."""
@@ -280,6 +301,38 @@ class ConfirmedBlocks:
     def has_name(self, block_id: int, name: bytes) -> bool:
         mark = self._marks.get(block_id)
         return mark is not None and mark.names is not None and mark.names.get(block_id) == name
+
+    # -- NaN ---------------------------------------------------------------
+
+    def found_nan(self, job_id: int, position: int) -> list[int]:
+        """A rank has found NaN in this block of an open save. Returns the later open saves that may build on the NaN.
+
+        The NaN may have begun earlier, in KV that no rank checks. So the whole admission is suspect.
+        """
+        job, saver = self._open_saves[job_id]
+        mark = self._marks.get(job.block_ids[position])
+        if new := {writer.number for writer in (saver, mark and mark.author) if writer and not writer.on_nan}:
+            self._spread_nan(new)
+        return [later for later, (_, writer) in self._open_saves.items() if later > job_id and writer.on_nan]
+
+    def _spread_nan(self, suspects: set[int]) -> None:
+        """Refuse all blocks of these admissions, and of those that build on them. This is rare, so it may search all marks."""
+        blocks_of: dict[Mark, list[int]] = {}
+        for block_id, mark in self._marks.items():
+            blocks_of.setdefault(mark, []).append(block_id)
+        savers = (writer for _, writer in self._open_saves.values())
+        writers = {*self._writers.values(), *savers, *filter(None, map(_author_of, blocks_of))}
+        for writer in sorted(writers, key=lambda writer: writer.number):
+            if not suspects.isdisjoint([writer.number, *writer.sources, *_authors_of(writer.rests_on)]):
+                suspects.add(writer.number)
+                writer.on_nan = True
+                writer.is_sound = False
+        self._blocks.stop_watching_all()
+        for mark, block_ids in blocks_of.items():
+            if not mark.is_refused and (author := _author_of(mark)) and author.on_nan:
+                mark.is_confirmed = False
+                mark.block_ids = block_ids
+                self._refuse(mark, ON_NAN)
 
     # -- steps -------------------------------------------------------------
 
@@ -372,6 +425,7 @@ class ConfirmedBlocks:
                 continue
             if self._is_sound(mark):
                 mark.is_confirmed = True
+                mark.author = _author_of(mark)
                 mark.weights = min(mark.weights, self._weights_of(mark))
                 _close(mark)
             else:
@@ -388,6 +442,7 @@ class ConfirmedBlocks:
             if writer.rests_on:
                 writer.is_sound &= all(hit.is_confirmed for hit in writer.rests_on)
                 self._inherit_weights(writer)
+                writer.sources = tuple(_authors_of(writer.rests_on))
                 writer.rests_on.clear()
             if writer.first_step is not None and writer.first_step <= self._last_failed_step:
                 writer.is_sound = False  # the failed step may have written into a block that has no hash yet
@@ -409,6 +464,8 @@ class ConfirmedBlocks:
 
     def _refuse(self, mark: Mark, fault: str) -> None:
         mark.is_refused = True
+        if fault == UNCONFIRMED and (author := _author_of(mark)) and author.on_nan:
+            fault = ON_NAN
         if block_ids := {block_id for block_id in mark.block_ids if self._marks.get(block_id) is mark}:
             self._blocks.evict(block_ids)
             meaning = f"{_CAUSES[fault]}; these blocks are not saved, and are evicted from the local prefix cache"
@@ -418,6 +475,15 @@ class ConfirmedBlocks:
     def _refuse_save(self, job_id: int) -> None:
         self._verdicts.refused.append(job_id)
         self._blocks.stop_watching(job_id)
+
+
+def _author_of(mark: Mark) -> Writer | None:
+    """The copy of a recurrent state has no writer, and rests on the mark of its source."""
+    return mark.author or mark.writer or next(map(_author_of, mark.rests_on), None)
+
+
+def _authors_of(marks: Iterable[Mark]) -> set[int]:
+    return {author.number for mark in marks if (author := _author_of(mark))}
 
 
 def _close(mark: Mark) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.identity.names import BlockNames, final_tokens
 from kvledger.observe.observer import Observer
@@ -149,6 +151,8 @@ class EndSaves:
         self.blocks.pin([job], whole=False)
         self.confirmed.emitted(job, admission.request)
         saved = [by_name[name] for name in job.hashes]
+        partial = [at for at, one in enumerate(saved) if not one.piece.is_whole and not one.piece.group.recurrent]
+        job = replace(job, partial=tuple(partial))
         self._due.append(_Due(self.with_hints(admission, job), admission, [one for one in saved if one in awaited]))
         indices = [self.plan.index_of(source.piece) for source in saved if source.piece.is_whole]
         self.observer.emit_store(admission.request, len(indices), Emission(through=True, job=job, indices=indices))

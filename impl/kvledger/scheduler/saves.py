@@ -75,6 +75,8 @@ class Saves:
         )
         self._with_cached_states: dict[Admission, None] = {}
         self._suspect: set[int] = set()
+        self._after_nan: dict[int, int] = {}
+        """By open job: the first position that may have been computed on NaN."""
         self.discard: list[Job] = []
         """Jobs for the next `StepPlan.discard`."""
 
@@ -301,12 +303,29 @@ class Saves:
                 )
                 self.observer.faults.record("pinned block changed", meaning, level=logging.ERROR)
 
-    def settle(self, settled: Settled) -> bool:
-        """A store job is over. False if its objects must be removed."""
+    def found_nan(self, job_id: int, position: int) -> None:
+        """Other ranks and later jobs may be saving what was computed on this block. Their objects are removed afterwards.
+
+        A rank copies its jobs in order, so no later job has ended yet.
+        """
+        if self.confirmed.is_open(job_id):  # otherwise the rank has given the job up
+            self._after_nan[job_id] = min(position, self._after_nan.get(job_id, position))
+            self._after_nan |= dict.fromkeys(self.confirmed.found_nan(job_id, position), 0)
+
+    def settle(self, settled: Settled) -> Sequence[bytes]:
+        """A store job is over. Returns the names of its objects that must be removed."""
+        job = settled.job
+        self.confirmed.settled(job)
         if settled.bad and settled.current and (admission := self.admissions.get(settled.request_id)):
             self.pending[admission] = None
-        if settled.job.job_id not in self._suspect:
-            return True
-        self._suspect.remove(settled.job.job_id)
-        self.discard.append(settled.job)
-        return False
+        first = self._after_nan.pop(job.job_id, None)
+        if job.job_id in self._suspect:
+            self._suspect.remove(job.job_id)
+        elif first is not None and (stored := sorted(set(range(first, len(job.hashes))).difference(settled.bad))):
+            # The keys of the bad positions may have a healthy engine's objects.
+            block_ids, hashes = tuple(job.block_ids[p] for p in stored), tuple(job.hashes[p] for p in stored)
+            job = replace(job, block_ids=block_ids, hashes=hashes)
+        else:
+            return ()
+        self.discard.append(job)
+        return job.hashes

@@ -477,6 +477,11 @@ class SchedulerSide(OldSchedulerCalls):
             )
             self.observer.faults.record(NOT_COPIES, meaning, level=logging.ERROR)
 
+    def found_nan(self, nan_blocks: Iterable[tuple[int, int]]) -> None:
+        """The saves in which ranks have found NaN, each with the block's position. Call this before `apply_reports`."""
+        for job_id, position in nan_blocks:
+            self._saves.found_nan(job_id, position)
+
     def _drop(self, stores: Sequence[Job]) -> None:
         """`RankDrop` in the name of every rank, for store jobs that no rank has heard of."""
         for job in stores:
@@ -573,8 +578,8 @@ class SchedulerSide(OldSchedulerCalls):
                 self._forget(old, self._clock(), ())
             return
         self._hits.saved(settled.job)
-        if not self._saves.settle(settled):
-            self._forget(settled.job.hashes, self._clock(), settled.job.hashes)
+        if removed := self._saves.settle(settled):
+            self._forget(removed, self._clock(), removed)
 
     def _forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:
         """`Relearned`: the store lacks `gone`. The other hashes go too: a second check is cheap, a gap in a prefix is not."""

@@ -208,12 +208,27 @@ def _distinct_specs(kv_cache_config: "KVCacheConfig", index: int) -> list[Any]:
     return list(dict.fromkeys(of_all_stages[index].kv_cache_specs.values()))
 
 
+def layer_specs(kv_cache_config: "KVCacheConfig") -> dict[str, Any]:
+    """The spec of each layer of a rank."""
+    return {name: spec for group in kv_cache_config.kv_cache_groups for name, spec in _specs_by_layer(group).items()}
+
+
+def _specs_by_layer(group: Any) -> dict[str, Any]:
+    if hasattr(group, "manager_config"):  # from 0.35 on
+        return dict(group.kv_cache_specs)
+    whole = group.kv_cache_spec
+    return dict(whole.kv_cache_specs) if _is_mixed(whole) else dict.fromkeys(group.layer_names, whole)
+
+
+def _is_mixed(spec: Any) -> bool:
+    return type(spec).__name__ == "UniformTypeKVCacheSpecs"
+
+
 def _specified(group: Any) -> CacheGroup:
     """Up to 0.34."""
     whole = group.kv_cache_spec
-    is_mixed = type(whole).__name__ == "UniformTypeKVCacheSpecs"
-    by_layer = whole.kv_cache_specs if is_mixed else dict.fromkeys(group.layer_names, whole)
-    specs = list(by_layer.values()) if is_mixed else [whole]
+    by_layer = _specs_by_layer(group)
+    specs = list(by_layer.values()) if _is_mixed(whole) else [whole]
     kinds = [_name(type(spec)) + (" (non-causal)" if _fields(spec).get("non_causal") else "") for spec in specs]
     found = _translated(group, kinds, specs[0], _fields(specs[0]), cacheable=whole.prefix_cacheable)
     return dataclasses.replace(

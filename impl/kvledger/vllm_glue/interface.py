@@ -28,7 +28,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.config:ModelConfig": """
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
         get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2
-        get_total_num_kv_heads/1 is_moe""",
+        get_total_num_kv_heads/1 get_total_num_hidden_layers/1 is_moe""",
     "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
     "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
@@ -57,6 +57,10 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.core.sched.output:SchedulerOutput": """
         num_scheduled_tokens preempted_req_ids kv_connector_block_state has_sync_kv_loads total_num_scheduled_tokens
         scheduled_spec_decode_tokens kv_cache_block_copies new_block_ids_to_zero""",
+    "vllm.v1.kv_cache_interface:AttentionSpec": """
+        num_kv_heads head_size head_size_v dtype kv_quant_mode tokens_per_state num_heads state_content_size_bytes""",
+    "vllm.v1.kv_cache_interface:MLAAttentionSpec": "cache_dtype_str model_version",
+    "vllm.v1.kv_cache_interface:MambaSpec": "shapes dtypes mamba_type",
     "vllm.v1.kv_cache_interface:KVCacheConfig": """
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",

@@ -1,7 +1,7 @@
 """Builds a rank's side from vLLM's configuration, and refuses what its transfers cannot do."""
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -10,6 +10,7 @@ from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_en
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
 
 from kvledger.cache.copies import check_copies
+from kvledger.cache.floats import Floats
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layers import stored_layers
 from kvledger.cache.ranks import rank_number
@@ -111,6 +112,7 @@ def register_caches(
     settings: Settings,
     plan: GroupPlan,
     keys: KeySpace,
+    floats: Mapping[str, Floats],
 ) -> None:
     """The second step of the start: vLLM has allocated the KV cache."""
     stored = stored_layers(plan, kv_caches, keys.heads.per_shard if keys.heads is not None else 1)
@@ -120,7 +122,7 @@ def register_caches(
         for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
             check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
             check_direct(device_type, installed_distribution())
-    side.register(stored, plan.num_blocks, plan.states)
+    side.register(stored, plan.num_blocks, plan.states, floats)
 
 
 def share_memory(

@@ -6,7 +6,7 @@ Hook → action: `bind` (jobs told; held stores start or are dropped), `start_lo
 
 import logging
 import math
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from kvledger.background import WorkerThread
+from kvledger.cache.floats import Floats
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.clock import real_time, running_time
 from kvledger.errors import ConfigError
@@ -40,6 +41,7 @@ from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import since, take_sample
 from kvledger.worker.transfer.context import RankContext
@@ -90,10 +92,12 @@ class StepResults:
     """The job id and the transfer time of each reported load."""
     samples: list[Sample] = field(default_factory=list)
     """The samples that the scheduler side has asked for."""
+    nan_blocks: list[tuple[int, int]] = field(default_factory=list)
+    """Each save that has found NaN, and the block's position. This leaves no later than the word that releases the block."""
 
     @property
     def concern_the_scheduler_side(self) -> bool:
-        return bool(self.reports or self.copied or self.abandoned or self.samples)
+        return bool(self.reports or self.copied or self.abandoned or self.samples or self.nan_blocks)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,6 +185,7 @@ class RankSide:
         self._load_times = LoadTimes(clock)
         self._locations = Locations()
         self._given_up: set[int] = set()
+        self._nan_blocks = deque[tuple[int, int]]()
         self._results = StepResults()
         self._closed = False
 
@@ -191,10 +196,11 @@ class RankSide:
         kv_caches: Mapping[int, Mapping[str, torch.Tensor]],
         num_blocks: int,
         states: Mapping[str, StateParts] | None = None,
+        floats: Mapping[str, Floats] | None = None,
     ) -> None:
         """Lay out the KV cache, register memory with the store, start the threads (vLLM hook `register_kv_caches`).
 
-        `kv_caches`: by cache group, layer name → tensor. `states`: see `GroupPlan.states`.
+        `kv_caches`: by cache group, layer name → tensor. `states`: see `GroupPlan.states`. `floats`: see `plain_floats`.
 
         A rank without KV layers starts no thread and drops every job it is told.
 
@@ -211,7 +217,7 @@ class RankSide:
             layouts = {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
         elif heads is not None and heads.per_shard > 1:
             layouts = {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
-        context = self._context(self._objects(layouts))
+        context = self._context(self._objects(layouts, floats or {}))
         self._device, self._layouts = context.objects.device, layouts
         self._states = states or {}
         settings = self._settings.fitted_to(context.objects.largest.object_bytes + context.objects.bytes_beside_kv)
@@ -236,8 +242,9 @@ class RankSide:
         if self._shared is not None:
             self._shared.start()
         for group, layout in layouts.items():
+            nan_check = context.objects.nan_checks.get(layout)
             logger.info(
-                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers%s",
+                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers%s, %s",
                 self._rank,
                 group,
                 layout.num_blocks,
@@ -246,10 +253,12 @@ class RankSide:
                 layout.describe(),
                 self._settings.resolved_transfer_mode,
                 " that copy and check in one pass" if layout in context.objects.one_pass else "",
+                f"NaN check on {nan_check.layer}" if nan_check else "no NaN check",
             )
         self._threads.start(self._rank)
 
-    def _objects(self, layouts: Mapping[int, CacheLayout]) -> RankObjects:
+    def _objects(self, layouts: Mapping[int, CacheLayout], floats: Mapping[str, Floats]) -> RankObjects:
+        nan_checks = {layout: check for layout in layouts.values() if (check := NanCheck.of(layout, floats))}
         shard, integrity = self._rank // self._replicas, self._settings.integrity
         return RankObjects(
             layouts=layouts,
@@ -264,6 +273,7 @@ class RankSide:
             replicas=self._replicas,
             state_groups=self._state_groups,
             one_pass={} if self._direct else self._one_pass(layouts),
+            nan_checks={} if self._direct else nan_checks,
         )
 
     def _context(self, objects: RankObjects) -> RankContext:
@@ -291,6 +301,7 @@ class RankSide:
             fence_timeout_s=FENCE_SHARE * settings.transfer_timeout_s,
             slot_timeout_s=min(SLOT_SHARE * settings.transfer_timeout_s, settings.stall_timeout_s),
             load_times=self._load_times,
+            nan_blocks=self._nan_blocks,
         )
 
     def _is_loading(self) -> bool:
@@ -504,6 +515,8 @@ class RankSide:
             self._fences.pop(report.job_id, None)
             if report.job_id in self._loads:
                 self._tell_ended(report)
+        while self._nan_blocks:
+            self._results.nan_blocks.append(self._nan_blocks.popleft())
         results = self._results
         self._results = StepResults()
         return results

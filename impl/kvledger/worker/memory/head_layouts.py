@@ -50,6 +50,10 @@ class HeadsFirst(CacheLayout):
         addresses, strides, sizes = np.concatenate(by_view, axis=1).reshape(-1, 3).T
         return np.stack([addresses, strides, np.cumsum(sizes) - sizes, sizes], axis=1)
 
+    def layer_in(self, rows: NDArray[np.uint8], layer: range) -> NDArray[np.uint8]:
+        by_head = rows[:, : self.object_bytes].reshape(len(rows), self.parts, -1)
+        return by_head[:, :, layer.start // self.parts : layer.stop // self.parts]
+
     def _columns(self, objects: torch.Tensor) -> Sequence[torch.Tensor]:
         by_head = objects.view(self._word).unflatten(1, (self.parts, -1))
         shapes = [view.shape[2:] for view in self._views]

@@ -249,6 +249,16 @@ class CacheLayout:
         sizes = np.array(self._sizes, np.int64)
         return np.stack([self._bases, self._strides, np.cumsum(sizes) - sizes, sizes], axis=1)
 
+    def bytes_of(self, name: str) -> range:
+        """A layer's bytes, if the layers of a block are laid end to end."""
+        sizes = [len(layer.offsets) * layer.run for layer in self.layers]
+        index = [layer.name for layer in self.layers].index(name)
+        return range(sum(sizes[:index]), sum(sizes[: index + 1]))
+
+    def layer_in(self, rows: NDArray[np.uint8], layer: range) -> NDArray[np.uint8]:
+        """A view (objects, stretches, bytes) of one layer in rows that begin with objects. `bytes_of` gives `layer`."""
+        return rows[:, None, layer.start : layer.stop]
+
     def gather(self, block_ids: Sequence[int], out: torch.Tensor) -> None:
         """Copy the blocks into `out`, a uint8 host tensor of shape (blocks, object_bytes). Returns when the copy is done.
 

@@ -51,6 +51,8 @@ class RankContext:
     load_times: LoadTimes
     damaged_loads: deque[int] = field(default_factory=lambda: deque(maxlen=256))
     """The ids of the latest jobs that have read a wrong object from a lower tier."""
+    nan_blocks: deque[tuple[int, int]] = field(default_factory=deque)
+    """For the scheduler side: each save that has found NaN, and the position of that block in the job."""
     _private_rows: PrivateRows = field(default_factory=PrivateRows)
 
     def private_slot(self) -> Slot:

@@ -13,6 +13,7 @@ from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sealing import SEAL_BYTES
 from kvledger.worker.memory.staging import Slot
@@ -98,6 +99,8 @@ class RankObjects:
     """The cache groups with windows or recurrent state."""
     one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
     """For each layout that the copy loop fits."""
+    nan_checks: Mapping[CacheLayout, NanCheck] = field(default_factory=dict)
+    """For each layout that has a layer of plain floats."""
 
     @property
     def bytes_beside_kv(self) -> int:

@@ -6,7 +6,7 @@ the store has no room for waits in its slot, not in a KV block.
 
 import logging
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
@@ -38,6 +38,18 @@ SEALED_PIECE_BYTES = 16 << 20
 """A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
 
 NAME = Kind.STORE.value
+NAN_FOUND = "NaN in KV"
+
+
+class NanError(Exception):
+    """The block at this position of a job holds NaN."""
+
+    def __init__(self, position: int, layer: str) -> None:
+        super().__init__(
+            f"the KV cache of {layer} holds NaN, so a request's output is probably wrong, and its KV is not saved. If this "
+            "repeats, restart the engine, and check its GPU, dtype and quantization (docs/guides/monitoring.md#kvledgernan)"
+        )
+        self.position = position
 
 
 class StagedSave:
@@ -60,6 +72,8 @@ class StagedSave:
         self._retry_budget_s = refused_retry_s
         """How long all refused batches together may still wait. Each stored object gives a part back."""
         self._careful_until = -math.inf
+        self._nan_generations = deque[int](maxlen=256)
+        """Their later jobs may be queued before the scheduler side hears of the NaN."""
         self.keepers: Sequence[Keeper] = ()
 
     # -- blocks to slots -----------------------------------------------------
@@ -73,13 +87,21 @@ class StagedSave:
         progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
         try:
-            if self.context.store_health.rests(NAME) and not self._takers():
+            if job.generation in self._nan_generations:
+                faults.dropped("computed on NaN", 1)
+                progress.worsen(Result.DROPPED)
+            elif self.context.store_health.rests(NAME) and not self._takers():
                 self._leave_alone(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
                 self._copy(progress)
         except GivenUpError:  # counted where it was given up
             progress.worsen(Result.INDETERMINATE)
+        except NanError as e:
+            faults.record(NAN_FOUND, str(e), level=logging.ERROR)
+            self._nan_generations.append(job.generation)
+            self.context.nan_blocks.append((job.job_id, e.position))
+            progress.worsen(Result.FAILED)
         except NoSlotError as e:  # the store takes nothing, and has not seen these blocks
             faults.raised(NAME, e)
             progress.worsen(Result.UNAVAILABLE)
@@ -107,11 +129,16 @@ class StagedSave:
         for keeper in self.keepers:
             keeper.before_save(progress.job)
         keys = progress.keys = self.context.objects.object_keys(progress.job)
-        for group in self.context.objects.object_groups(progress.job):
+        groups = self.context.objects.object_groups(progress.job)
+        # What cannot be checked comes last, so that a NaN in another group keeps it out of the store.
+        for group in sorted(groups, key=lambda group: not self._checks_all(progress.job, group)):
             left = group.positions
             while left and progress.goes_well:
                 copied = self._copy_some(progress, group, left, keys)
                 left = left[copied:]
+
+    def _checks_all(self, job: Job, group: ObjectGroup) -> bool:
+        return group.layout in self.context.objects.nan_checks and not any(p in group.positions for p in job.partial)
 
     def _copy_some(self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]) -> int:
         """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
@@ -153,6 +180,10 @@ class StagedSave:
         fill_rows(group, [job.block_ids[p] for p in positions], self.context.objects.block_keys(job, positions), slot)
         self.context.ledger.check_pinned(job.job_id)
         self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
+        if check := self.context.objects.nan_checks.get(group.layout):
+            for row in check.rows_with_nan(slot.rows.numpy()):
+                if positions[row] not in job.partial:
+                    raise NanError(positions[row], check.layer)
 
     def _copy_and_seal(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
         """Others can read a staging slot. So the blocks go to private rows, and only sealed objects reach the slot."""

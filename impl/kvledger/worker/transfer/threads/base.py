@@ -126,7 +126,7 @@ class TransferThreads(abc.ABC):
                 )
 
     def discard(self, jobs: Iterable[Job]) -> None:
-        """Remove the objects of these saves, without holding up the step. This happens only after a bug."""
+        """Remove the objects of these saves, without holding up the step. This happens only after a bug or a NaN."""
         keys = [key for job in jobs for key in self._context.objects.object_keys(job)]
         threading.Thread(target=self._context.store.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
 
