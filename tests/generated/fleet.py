@@ -42,6 +42,7 @@ FIXED_SETTINGS = {
 MUTED = "another connector loads"
 """kvledger stops saving, with this fault, when a sibling loads within a step."""
 REFUSALS = ("step taken back", "step failed", "unconfirmed blocks", "dropped: not confirmed")
+AFTER_NAN = ("NaN in KV", "computed on NaN", "dropped: computed on NaN")
 WITHHELD = ("old weights", "dropped: not confirmed")
 ALONE = ("alone after a reset", "weights changed")
 MOST_REPEATS = 300
@@ -127,7 +128,12 @@ class Fleet:
     def is_spent(self) -> bool:
         """Whether the next story needs new engines, so that it can be replayed alone."""
         has_calls = any(client.turn.calls for client in self._clients)
-        return self._saves_less or has_calls or any(account.has_changed for account in self._accounts)
+        has_changed = any(account.has_changed for account in self._accounts)
+        return self._saves_less or self._has_nan or has_calls or has_changed
+
+    @property
+    def _has_nan(self) -> bool:
+        return any(engine.runner.has_nan for engine in self._engines)
 
     @property
     def _saves_less(self) -> bool:
@@ -300,6 +306,8 @@ class Fleet:
             self._seen["steps: taken back"] += pool.taken_back
             if engine.recoveries:  # vLLM evicts a failed step's blocks only if their request still runs
                 self._may_be_wrong.add(number)
+            if engine.runner.has_nan:  # a request can hit the NaN before a save finds it
+                self._may_be_wrong.add(number)
             if pool.taken_back:
                 self._may_refuse.add(number)
         for client in clients:
@@ -315,7 +323,8 @@ class Fleet:
 
     def _read_back(self) -> int:
         may_refuse = self._may_refuse | {number for number, account in enumerate(self._accounts) if account.has_changed}
-        return self._audit.check(self._clients, may_refuse=may_refuse, may_lose=self._incidents.has_store_failed)
+        may_lose = self._incidents.has_store_failed or self._has_nan
+        return self._audit.check(self._clients, may_refuse=may_refuse, may_lose=may_lose)
 
     def _check_hits(self, clients: dict[int, Client]) -> None:
         before = self._declined
@@ -323,6 +332,7 @@ class Fleet:
         excuses = {
             "states may be old": self._model.sparse_groups and self._ballast.states_may_be_old(),
             "the store has failed": self._incidents.has_store_failed,
+            "an engine has computed NaN": self._has_nan,
         }
         if excuse := next(filter(excuses.get, excuses), None):
             self._seen[f"hits: not judged, because {excuse}"] += len(clients)
@@ -403,6 +413,8 @@ class Fleet:
         account = self._accounts[engine]
         if fault in WITHHELD and account.has_changed:
             return True
+        if fault in AFTER_NAN:
+            return self._engines[engine].runner.has_nan
         if fault == MUTED:
             return self._is_muted
         if fault in REFUSALS:

@@ -86,6 +86,10 @@ class Incidents:
             yield
         client.engine.has_lost_peer = False
 
+    def _nan(self, client: Client, _how: str) -> Steps:
+        client.engine.runner.nan_answers.append(client.answer)
+        yield
+
     def _full_cache(self, client: Client, _how: str) -> Steps:
         before = client.pool.preemptions
         with client.pool.filled(client.turn.room):

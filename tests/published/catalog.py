@@ -42,6 +42,11 @@ class Deployment:
         return (self.backend or "").startswith(("FLASHINFER", "TOKENSPEED")) or self.kv_type == "nvfp4"
 
     @property
+    def has_packed_attention(self) -> bool:
+        """Whether scales lie among the numbers. vLLM gives these models the format `fp8_ds_mla`."""
+        return self.kv_type == "nvfp4" or self.model.startswith(("DeepSeek V3.2", "DeepSeek V4", "GLM", "Kimi K3.1"))
+
+    @property
     def name(self) -> str:
         """A name for tests and commands, such as `kimi-k3-dspark-mla-tp8`."""
         rare_type = self.kv_type if self.kv_type == "nvfp4" else self.state_type

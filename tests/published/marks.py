@@ -23,6 +23,9 @@ NOISE = numpy.frombuffer(numpy.random.default_rng(0).bytes(NOISE_BYTES), dtype=n
 SPOILED = 0x40
 """No mark has this byte."""
 SPOILED_BYTES = 64
+NAN = -1
+NAN_BYTE = 0xFF
+"""A span with the shift `NAN` is written with this byte, which is NaN in each float type."""
 FEW_TOKENS = 8
 ODD_FACTOR = numpy.uint64(0x9E3779B97F4A7C15)
 NULL_BLOCK = 0
@@ -78,7 +81,7 @@ class StateLayer(Layer):
             start = (span.stop + self._salt) % (NOISE_BYTES - SPOILED_BYTES)
             self._pages[block, 0, 0, 0, :SPOILED_BYTES] = NOISE[start : start + SPOILED_BYTES]
         else:
-            self._pages[block] = self._mark(span)
+            self._pages[block] = NAN_BYTE if span.shift == NAN else self._mark(span)
 
     def first_wrong_token(self, span: Span, shifts: Collection[int]) -> int | None:
         page = self._pages[self._block(span)]
@@ -118,7 +121,10 @@ class AttentionLayer(Layer):
 
     def write(self, span: Span) -> None:
         for tokens, places in self._single_rows(span) if span.stop - span.start <= FEW_TOKENS else [self._rows(span)]:
-            self._pages[places] = SPOILED if span.digests is None else self._marks_of(span, tokens)
+            if span.shift == NAN:
+                self._pages[places] = NAN_BYTE
+            else:
+                self._pages[places] = SPOILED if span.digests is None else self._marks_of(span, tokens)
 
     def first_wrong_token(self, span: Span, shifts: Collection[int]) -> int | None:
         tokens, places = self._rows(span)

@@ -8,7 +8,7 @@ import numpy
 from vllm.multimodal.inputs import MultiModalFeatureSpec
 from vllm.v1.core.sched.output import NewRequestData, SchedulerOutput
 
-from tests.published.marks import NULL_BLOCK, MarkedCache, Span, digests
+from tests.published.marks import NAN, NULL_BLOCK, MarkedCache, Span, digests
 from tests.published.model import Model
 
 OTHER_KV = 1_000_003
@@ -108,6 +108,7 @@ class Work:
     """What vLLM's own cache may hold once the weights have changed."""
     loaded: list[Span] = field(default_factory=list)
     """What kvledger has loaded, with the shift of the weights at the load's start."""
+    wrong_shift: int = WRONG
 
     def check(self, hits: list[Span], rank: int, cache: MarkedCache) -> None:
         for span in hits:
@@ -128,7 +129,7 @@ class Work:
         self.request.is_wrong = True
 
     def write(self, cache: MarkedCache) -> None:
-        shift = WRONG if self.request.is_wrong else self.request.shift
+        shift = self.wrong_shift if self.request.is_wrong else self.request.shift
         for span in self.writes:
             cache.write(span._replace(shift=shift) if shift else span)
 
@@ -166,6 +167,10 @@ class Runner:
         self.scripts: dict[str, Script] = {}
         self.accepted_tokens = self.rejected_tokens = 0
         self.weights = Weights()
+        self.has_nan = False
+        """Once a request has computed NaN, so does each request that reads wrong KV."""
+        self.nan_answers: list[Answer] = []
+        """The requests with these answers compute NaN from their next step on."""
         self._model = model
         self._replay_tokens = replay_tokens
         self._running: dict[str, Running] = {}
@@ -201,7 +206,15 @@ class Runner:
         for request_id, count in output.num_scheduled_tokens.items():
             drafts = len(output.scheduled_spec_decode_tokens.get(request_id, ()))
             forward.sampled[request_id] = self._compute(forward.work[request_id], count, drafts)
+        self._spread_nan(forward)
         return forward
+
+    def _spread_nan(self, forward: Forward) -> None:
+        for work in forward.work.values():
+            if any(work.request.script.answer is answer for answer in self.nan_answers):
+                work.request.is_wrong = self.has_nan = True
+        for work in forward.work.values() if self.has_nan else ():
+            work.wrong_shift = NAN
 
     def _admit(self, new: NewRequestData) -> Work:
         script = self.scripts[new.req_id].at(len(new.prompt_token_ids))

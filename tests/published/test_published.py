@@ -59,6 +59,12 @@ def test_a_third_turn_hits_what_it_hits_in_vllms_own_cache(report):
     assert loaded == own | {"loaded": True, "wrong": []}
 
 
+def test_exactly_the_models_own_plain_floats_count_for_the_nan_check(report):
+    plain = {"auto", "fp8", "state of torch.float32", "state of torch.bfloat16"}
+    assert report["nan_checks"]
+    assert report["nan_checks"] == [[kind, kind in plain] for kind, _ in report["nan_checks"]]
+
+
 def test_sixteen_busy_conversations_hit_their_previous_turns(trials):
     """The states of one round have 600 MiB, which is three times the saves' staging memory.
 

@@ -13,6 +13,7 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector import MooncakeStoreConnector
 from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
 
+from kvledger.cache.floats import plain_floats
 from kvledger.cache.plan import plan_groups
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cli.stored import sizes
@@ -104,12 +105,30 @@ def _description(model: Model) -> dict[str, Any]:
     return {
         "facts": json.loads(json.dumps(facts, default=str)),
         "stored_groups": [group.index for group in plan.groups],
+        "nan_checks": _nan_checks(model),
         "shares_heads": heads is not None,
         "kernel_blocks": model.kernel_block_sizes,
         "page_bytes": sorted({spec.page_size_bytes for spec in specs}),
         "state_types": sorted({str(dtype) for spec in specs for dtype in getattr(spec, "dtypes", ())}),
         "linear_scales": any(getattr(getattr(layer, "impl", None), "nvfp4_fa2", False) for layer in layers),
     }
+
+
+def _nan_checks(model: Model) -> list[tuple[str, bool]]:
+    """What vLLM's modules say of the cached layers, and whether a save may look for NaN in such a layer."""
+    modules = model.config.compilation_config.static_forward_context
+    floats = plain_floats(model.config, model.rank_cache)
+    found = set()
+    for group in model.block_tokens:
+        for name, spec in model.rank_cache.kv_cache_groups[group].kv_cache_specs.items():
+            if getattr(modules[name], "is_draft_layer", False):
+                kind = "draft"
+            elif isinstance(spec, MambaSpec):
+                kind = f"state of {modules[name].get_state_dtype()[1]}"
+            else:
+                kind = getattr(modules[name], "kv_cache_dtype", "no attention")
+            found.add((kind, name in floats))
+    return sorted(found)
 
 
 def _in_tree_refusal(model: Model) -> str | None:

@@ -15,6 +15,7 @@ from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.vllm_glue import reach
+from kvledger.worker.memory.nan_check import NanCheck
 
 
 @contextlib.contextmanager
@@ -177,6 +178,11 @@ def read_in_sleep():
         yield
 
 
+def saved_nan():
+    """No save looks for NaN."""
+    return mock.patch.object(NanCheck, "rows_with_nan", return_value=[])
+
+
 def taken_back_step():
     """A block counts as computed although vLLM has preempted its request before the step."""
     refuse = ConfirmedBlocks._refuse
@@ -231,6 +237,7 @@ TWINS = {
         old_adapter,
         no_look_before_step,
         read_in_sleep,
+        saved_nan,
         taken_back_step,
         failed_step,
         never_again,
