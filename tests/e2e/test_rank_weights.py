@@ -14,7 +14,7 @@ import torch
 from packaging.version import Version
 
 from kvledger.cli.doctor import vllm_version
-from kvledger.identity.rank_weights import contents_of, read_weights
+from kvledger.identity.rank_weights import contents_of, read_adapters, read_weights
 from kvledger.identity.tensor_digest import digests_of
 from tests.e2e.test_changed_engine import ENVIRONMENT
 from tests.support import families, pictures
@@ -105,10 +105,10 @@ def listing(worker):
     return parts
 
 
-def reading_with_a_flipped_bit(worker, tensor):
+def reading_with_a_flipped_bit(worker, tensor, read=read_weights):
     last = tensor.data[(-1,) * tensor.dim()].view(1).view(torch.uint8)
     last[0] ^= 1
-    reading = read_weights(worker)
+    reading = read(worker)
     last[0] ^= 1
     assert not reading.unreadable, reading.unreadable
     return reading
@@ -230,22 +230,26 @@ def adapter(folder, number, seed, alpha=8):
 
 def with_adapters(llm, worker, folder):
     before = listing(worker)
+    loras = {number: adapter(folder, number, seed=0) for number in (1, 2)}
     for number in (2, 1):
-        serve(llm, lora_request=adapter(folder, number, seed=0))
+        serve(llm, lora_request=loras[number])
     manager = worker.get_model().lora_manager
-    first = read_weights(worker).adapters
+    first = read_adapters(worker).adapters
     assert first[1] == first[2], "neither the number nor the slot counts"
     assert list(manager._registered_adapters.order) == [2, 1]
 
     stack = manager.modules["model.layers.0.self_attn.qkv_proj"].lora_b_stacked[1]
-    changed = reading_with_a_flipped_bit(worker, stack[manager.lora_index_to_id.index(1)]).adapters
-    assert [changed[number] == first[number] for number in (1, 2)] == [False, True]
+    changed = reading_with_a_flipped_bit(worker, stack[manager.lora_index_to_id.index(1)], read_adapters).adapters
+    assert [changed[number].matches(first[number]) for number in (1, 2)] == [False, True]
 
     serve(llm, lora_request=adapter(folder, 3, seed=1))
     serve(llm, lora_request=adapter(folder, 4, seed=0, alpha=16))
-    later = read_weights(worker, only_adapters=True).adapters
+    later = read_adapters(worker).adapters
     assert later[1] == later[2]
+    assert later[1].matches(first[1]), "the adapter has only left its slot"
     assert len({first[1], later[3], later[4]}) == 3
+    serve(llm, lora_request=loras[1])
+    assert read_adapters(worker, {1}).adapters == {1: first[1]}
     return before, listing(worker)
 
 
@@ -257,10 +261,10 @@ def test_adapters_have_their_own_digests(tmp_path):
 
 def packed(llm, worker, folder):
     serve(llm, lora_request=adapter(folder, 1, seed=0))
-    return read_weights(worker).unreadable, list(read_weights(worker, only_adapters=True).adapters)
+    return read_weights(worker).unreadable, list(read_adapters(worker).adapters)
 
 
-def test_a_default_cpu_engine_shows_only_its_adapters(tmp_path):
+def test_a_default_cpu_engine_has_packed_weights_and_readable_adapters(tmp_path):
     """vLLM packs float32 on every x86 CPU, and bfloat16 only on some."""
     make("llama", tmp_path)
     cause, adapters = run(packed, tmp_path, worker_extension_cls="", dtype="float32", **LORA)

@@ -12,6 +12,7 @@ from tests.generated.story import TENSOR_ADAPTER, Setup, is_picture
 
 START = 0
 """The checksum of the start's weights."""
+OWN_KEYS = "the engine's own keys"
 
 
 def _conversation(client: Client) -> tuple[int, int, int]:
@@ -32,6 +33,9 @@ class Account:
         self.has_refused_reset = False
         self.has_unused_version = False
         """No request has begun since the last version."""
+        self.has_run_unknown_code = False
+        """Since the last request began."""
+        self._is_in_program = setup.in_program
         self._reads = setup.reads_weights
         self._is_fixed = setup.settings.get("fixed_weights", False)
         self._has_run = "training_run" in setup.settings
@@ -41,6 +45,8 @@ class Account:
         self._adapter = ""
         self._renamed: set[int] = set()
         """Weights that the engine may not name by their content."""
+        self._replaced: set[int | str] = set()
+        """The weights and adapters that were replaced since the last request began. kvledger may not know that they were gone."""
         self._was_refused = False
         self._may_forget = False
         """No request has begun since the last bare reset."""
@@ -57,6 +63,10 @@ class Account:
         """The conversations that vLLM may have cached, and those among them with KV that kvledger may withhold."""
         self._encoded: set[int] = set()
         self._old_pictures: set[int] = set()
+
+    @property
+    def has_unread_update(self) -> bool:
+        return self._has_news or bool(self._replaced)
 
     # -- requests ----------------------------------------------------------
 
@@ -77,6 +87,8 @@ class Account:
             self.has_unused_version = False
             self._has_news = False
             self._may_forget = False
+            self.has_run_unknown_code = False
+            self._replaced.clear()
         pictures = _pictures(client)
         self._encoded |= pictures
         self._cached.add(_conversation(client))
@@ -100,9 +112,10 @@ class Account:
 
     def written(self, weights: int) -> None:
         is_new = weights != self._weights
+        self._replaced.add(self._weights)
         self._weights = weights
         self._has_news = True
-        if weights == START and self._may_forget:
+        if weights in self._replaced and (self.has_run_unknown_code or self._may_forget):
             self._leave()
         elif not is_new or not self._reads:
             self._may_be_written()
@@ -113,7 +126,8 @@ class Account:
 
     def unknown_call(self) -> None:
         if not self._is_fixed:
-            self._may_be_written()
+            self.has_run_unknown_code = True
+            self._leave()
 
     def _may_be_written(self) -> None:
         if not self._reads or (self._has_run and self.has_unused_version):
@@ -121,7 +135,12 @@ class Account:
 
     def new_adapter(self, name: str) -> None:
         self.has_changed = True
+        self.has_run_unknown_code = True
+        self._replaced.add(self._adapter)
         self._adapter = name
+        if name in self._replaced or self._circle[0] == OWN_KEYS:
+            self._leave()
+        self._may_be_written()
         self._excused |= {client for client in self._begun if client.turn.adapter == TENSOR_ADAPTER}
         self._old |= {conversation for conversation in self._cached if conversation[0] == TENSOR_ADAPTER}
 
@@ -158,15 +177,16 @@ class Account:
             self.may_be_mute = True
 
     def reset_was_bare(self) -> None:
-        """Without a pause, a reset of the connector may tell an engine to forget the objects of its start's weights."""
+        """Without a pause, a reset of the connector may tell an engine to forget its objects. A trained server ignores it."""
         self._may_forget = not self._is_fixed
-        if self._weights == START and self._may_forget:
+        is_trained = self._weights != START and self._circle[0] != OWN_KEYS
+        if self._may_forget and (self._is_in_program or not is_trained):
             self._leave()
 
     def _leave(self) -> None:
         self.may_be_alone = True
-        self._renamed.add(self._weights)
-        self._enter("the engine's own keys", object())
+        self._renamed |= {self._weights, START}
+        self._enter(OWN_KEYS, object())
 
     def _enter(self, kind: str, name: Hashable) -> None:
         self.has_changed = True

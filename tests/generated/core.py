@@ -30,6 +30,8 @@ class Worker(workers.Worker):
     def __init__(self, engine: Engine, rank: int) -> None:
         super().__init__(rank)
         self.was_read_in_sleep = False
+        self.strength = 0
+        """Like a global variable, it changes the KV and no tensor."""
         self._is_asleep = False
         self._own = engine.ranks[rank]
         self._ranks = len(engine.ranks)
@@ -106,6 +108,9 @@ class Worker(workers.Worker):
         elif update == "a scale":
             layer.scale.neg_()
 
+    def steer(self, strength: int) -> None:
+        self.strength = strength
+
     def empty_probe(self) -> None:
         """Like the liveness probe of prime-rl."""
 
@@ -144,7 +149,8 @@ def _checksum(tensors: Iterable[torch.Tensor]) -> int:
 class Core(EngineCoreProc):
     """`engine` makes the steps."""
 
-    def __init__(self, engine: Engine, *, is_packed: bool) -> None:
+    def __init__(self, engine: Engine, *, is_packed: bool, is_in_program: bool) -> None:
+        self._is_in_program = is_in_program
         self.engine = engine
         self.vllm_config = engine.model.config
         self.scheduler = engine.scheduler
@@ -162,9 +168,15 @@ class Core(EngineCoreProc):
             self.workers[-1].pack()
         watch_engine(child_of(self.scheduler.connector).scheduler_side, self.vllm_config, self)
 
+    @property
+    def run_busy_loop(self) -> None:
+        """Only an engine with its own process has this method."""
+        if self._is_in_program:
+            raise AttributeError
+
     def weights(self) -> Weights:
         """What the ranks hold, by the test's own checksum."""
-        model = self._model_checksum() ^ self._start_checksum
+        model = self._model_checksum() ^ self._start_checksum ^ self.workers[0].strength
         held = [worker.model.lora_manager.held.get(TENSOR_ADAPTER) for worker in self.workers]
         if not all(held):
             return Weights(model)
@@ -181,9 +193,6 @@ class Core(EngineCoreProc):
     def check_sleep(self) -> None:
         if any(worker.was_read_in_sleep for worker in self.workers):
             raise Finding("read in sleep", "kvledger has read the weights of a sleeping rank")
-
-    def buffers_checksum(self) -> int:
-        return _checksum(buffer for worker in self.workers for buffer in worker.model.buffers())
 
     def _model_checksum(self) -> int:
         return _checksum(tensor for worker in self.workers for tensor in worker.tensors)

@@ -296,6 +296,7 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
         ):  # an adapter without files is shared only if all have slots
             drawn_flags["max_loras"] = TENSOR_ADAPTER
         setup = dataclasses.replace(setup, flags=drawn_flags, settings=settings, trains=True, packed=draw(chance(0.15)))
+        setup = dataclasses.replace(setup, in_program=draw(chance(0.5)))
     return setup
 
 
@@ -476,7 +477,10 @@ def writes(draw: st.DrawFn, setup: Setup) -> str:
         return f"reload/{update}"
     if "enable_lora" in setup.flags and draw(chance(0.4)):
         return f"adapter/{draw(between(1, 2))}"
-    return draw(weighted({f"extension/{update}": 3, f"reload/{update}": 1, f"in process/{update}/{draw(RESETS)}": 1}))
+    calls = {f"extension/{update}": 3, f"reload/{update}": 1, f"steer/{draw(between(1, 2))}": 1}
+    if setup.in_program:
+        calls[f"in process/{update}/{draw(RESETS)}"] = 2
+    return draw(weighted(calls))
 
 
 @st.composite

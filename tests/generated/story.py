@@ -44,7 +44,9 @@ class Setup:
     trains: bool = False
     """The drawn stories have a trainer's calls."""
     packed: bool = False
-    """kvledger cannot read the weights of the last rank."""
+    """kvledger cannot read all weights of the last rank."""
+    in_program: bool = False
+    """The engines run in the trainer's process, so the trainer can write without a call."""
     demands: str | None = None
     """One of kvledger's known losses of hits, which the reference then does not excuse."""
 

@@ -24,7 +24,7 @@ REFUSED_BY_CONNECTOR = "Failed to reset the KV connector"
 class Trainer:
     def __init__(self, engine: Engine, setup: Setup) -> None:
         self.seen: Counter[str] = Counter()
-        self.core = Core(engine, is_packed=setup.packed)
+        self.core = Core(engine, is_packed=setup.packed, is_in_program=setup.in_program)
         self.account = Account(setup)
         self._engine = engine
         self._setup = setup
@@ -55,6 +55,21 @@ class Trainer:
         if kind != "empty" and f"{kind}_probe" not in self._setup.settings.get("read_only_calls", ()):
             self.account.unknown_call()
 
+    def _steer(self, strength: str) -> None:
+        """kvledger assumes that no invisible change comes with an update."""
+        if not self.account.has_unread_update and not self._owes_weights:
+            self.seen["invisible changes"] += 1
+            self._set_strength(int(strength))
+
+    def _end_steering(self) -> None:
+        if self.core.workers[0].strength:
+            self._set_strength(0)
+
+    def _set_strength(self, strength: int) -> None:
+        self.core.collective_rpc("steer", args=(strength,))
+        self._engine.runner.weights = self.core.weights()
+        self.account.unknown_call()
+
     # -- weights -----------------------------------------------------------
 
     def _reload(self, update: str) -> None:
@@ -62,17 +77,17 @@ class Trainer:
             self.core.collective_rpc("reload_weights", args=(update,))
 
     def _extension(self, update: str) -> None:
+        self.account.has_run_unknown_code = True
         with self._writing():
             self.core.collective_rpc("write", args=(update,))
 
     def _in_process(self, update: str, reset: str) -> None:
-        """Only the reset tells of such a write. A reset that spares the connector covers only readable parameters."""
-        buffers = self.core.buffers_checksum()
+        """Only the reset tells of such a write. A reset that spares the connector needs `read_weights`."""
         with self._writing():
             for worker in self.core.workers:
                 with contextlib.suppress(BrokenUpdateError):
                     worker.write(update)
-        may_spare = self._setup.reads_weights and buffers == self.core.buffers_checksum()
+        may_spare = self._setup.settings.get("read_weights", True)
         self._reset(reset if may_spare else "connector")
         if self.account.has_unused_version:  # kvledger would trust that version
             self._version()
@@ -80,6 +95,7 @@ class Trainer:
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
         self._wake()
+        self._end_steering()
         with contextlib.suppress(BrokenUpdateError):
             yield
         self._owes_weights = False
@@ -90,15 +106,18 @@ class Trainer:
         if self._owes_weights:
             self._reload("equal")
         self._wake()
+        self._end_steering()
         before = self._engine.runner.weights
         self.core.collective_rpc("put_adapter", args=(TENSOR_ADAPTER, int(seed)))
         self._engine.runner.weights = self.core.weights()
-        self.account.unknown_call()
         if self._engine.runner.weights != before:
             self.account.new_adapter(seed)
+        else:
+            self.account.unknown_call()
 
     def _version(self) -> None:
         """Equal versions mean equal weights, as `training_run` assumes."""
+        self._end_steering()
         version = str(self._engine.runner.weights.model)
         if version != self.core.get_weight_version():
             self.core.set_weight_version(version)
@@ -112,6 +131,8 @@ class Trainer:
     def _sleep(self, level: str, mode: str, reset: str = "all") -> Steps:
         if self.core.model_executor.is_sleeping:
             return
+        if level == "2":  # an update must follow
+            self._end_steering()
         yield from self._complete(partial(self.core.sleep, int(level), mode, reset == "all"))
         if self.core.model_executor.is_sleeping:
             self.seen[f"sleeps: level {level}"] += 1

@@ -22,6 +22,8 @@ class Trained(Worker):
     """With a worker extension."""
 
     reads = 0
+    strength = 0
+    """Like a global variable, it changes the KV and no digest."""
 
     def get_model(self):
         self.reads += 1
@@ -38,6 +40,15 @@ class Trained(Worker):
     def change_a_scale(self):
         self.model.layers[0].scale.neg_()
 
+    def steer(self, strength):
+        self.strength = strength
+
+    def change_a_number(self):
+        self.model.layers[0].eps *= 2
+
+    def add_hook(self):
+        self.hook = self.model.register_forward_hook(lambda *_: None)
+
     def fail_halfway(self):
         self.swap_two_rows()
         raise ConnectionError("the trainer is gone")
@@ -52,10 +63,12 @@ class Trained(Worker):
 class Replica:
     """`known` numbers all weights that the test's replicas have had."""
 
-    def __init__(self, engine, known, *, packed):
+    def __init__(self, engine, known, *, packed, prepare):
         self.workers = [Trained(rank) for rank in range(2)]
         if packed:
             self.workers[1].pack()
+        if prepare:
+            prepare(self.workers[1])
         self.engine = with_calls(engine, self.workers)
         self.core = engine.core
         self._known = known
@@ -71,9 +84,10 @@ class Replica:
         return self.engine.connector.snapshot()["faults"]
 
     def follow_tensors(self):
-        tensors = [tensor for worker in self.workers for tensor in worker.model.state_dict().values()]
+        layers = [layer for worker in self.workers for layer in worker.model.layers]
+        tensors = [tensor for layer in layers for tensor in (layer.weight, layer.scale)]
         content = b"".join(tensor.numpy().tobytes() for tensor in tensors)
-        self.engine.weights = self._known.setdefault(content, len(self._known))
+        self.engine.weights = self._known.setdefault((content, self.workers[1].strength), len(self._known))
 
     def call(self, method, *arguments):
         try:
@@ -108,7 +122,14 @@ class Replica:
 def make(engines, monkeypatch):
     monkeypatch.setenv("PYTHONHASHSEED", "0")
     known = {}
-    return lambda packed=False, **settings: Replica(engines(depth=2, **settings), known, packed=packed)
+
+    def make(*, packed=False, server=False, prepare=None, **settings):
+        engine = engines(depth=2, **settings)
+        if server:
+            engine.core.run_busy_loop = None  # the mark of an engine with its own process
+        return Replica(engine, known, packed=packed, prepare=prepare)
+
+    return make
 
 
 @pytest.mark.parametrize("update", ["change_one_value", "swap_two_rows", "change_a_scale"])
@@ -150,25 +171,156 @@ def test_training_runs_stay_apart_and_a_version_still_shares_with_weights_that_c
 
 
 @pytest.mark.parametrize(
-    ("probe", "settings", "is_read"),
+    ("probe", "settings"),
     [
-        ("is_alive", {}, False),
-        ("is_alive", {"packed": True}, False),
-        ("tell_rank", {}, True),
-        ("tell_rank", {"read_only_calls": ["tell_rank"]}, False),
+        ("is_alive", {}),
+        ("is_alive", {"packed": True}),
+        ("tell_rank", {"fixed_weights": True}),
+        ("tell_rank", {"read_only_calls": ["tell_rank"]}),
     ],
 )
-def test_a_probe_costs_no_hit_and_no_save(make, probe, settings, is_read):
+def test_a_probe_that_is_known_to_be_harmless_costs_no_hit_and_no_save(make, probe, settings):
     probed, other = make(max_num_batched_tokens=8, **settings), make()
     reads = probed.reads
     request = probed.add(PROMPT)
     probed.engine.run(lambda: probed.call(probe) or request.is_finished())
     probed.engine.run_to_idle()
-    assert (other.serve(), probed.reads > reads, probed.faults) == (FULL, is_read, {})
+    assert (other.serve(), probed.faults) == (FULL, {})
+    assert probed.reads == reads or "fixed_weights" in settings  # that setting does not cover adapters
+
+
+def pause(replica):
+    replica.core.pause_scheduler()
+    replica.core.resume_scheduler()
+
+
+def sleep(replica):
+    replica.core.sleep(1)
+    replica.core.wake_up()
+
+
+def plain_reset(replica):
+    assert replica.core.reset_prefix_cache()
+
+
+def bare_reset(replica):
+    assert replica.core.reset_prefix_cache(reset_connector=True)
+
+
+def reload(replica):
+    replica.call("reload_weights")
+
+
+def new_version(replica):
+    replica.core.set_weight_version(replica.core.get_weight_version() + "+")
+
+
+def change_a_number(replica):
+    replica.call("change_a_number")
+
+
+@pytest.mark.parametrize("then", [None, plain_reset, bare_reset, pause, reload, change_a_number])
+def test_an_invisible_change_isolates_the_engine_with_a_warning(make, caplog, then):
+    experiments, untouched = [make(), make(server=True)], make()
+    untouched.serve()
+    for strength, replica in enumerate(experiments, 1):
+        replica.call("tell_rank")
+        replica.call("steer", strength)
+        if then:
+            then(replica)
+        assert [replica.serve(), replica.serve(OTHER_PROMPT), replica.serve_afresh()] == [0, 0, FULL]
+    assert untouched.serve(OTHER_PROMPT) == 0
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert sum("the call steer" in line and "read_only_calls" in line for line in warnings) == 2
+
+
+def test_each_invisible_change_leaves_the_earlier_kv_behind(make):
+    replica = make()
+    replica.call("steer", 1)
+    replica.serve()
+    replica.allow_old_kv()
+    replica.call("steer", 2)
+    replica.add([*PROMPT, *OTHER_PROMPT])
+    replica.engine.run_to_idle()
+    assert replica.serve_afresh([*PROMPT, *OTHER_PROMPT]) == 0
+
+
+def test_an_isolated_engine_does_not_return_to_the_keys_of_its_start(make):
+    experiment, untouched = make(), make()
+    for call in (["steer", 1], ["swap_two_rows"], ["swap_two_rows"]):
+        experiment.call(*call)
+        experiment.serve_afresh()
+    assert untouched.serve() == 0
+
+
+@pytest.mark.parametrize("update", [["swap_two_rows"], ["put_adapter", 1, 1]])
+def test_isolated_replicas_share_again_after_an_update(make, update):
+    replicas = [make(), make()]
+    for call, hits in ((["tell_rank"], [0, 0]), (update, [0, FULL])):
+        for replica in replicas:
+            replica.call(*call)
+        assert [replica.serve_afresh() for replica in replicas] == hits
+
+
+@pytest.mark.parametrize(("server", "hit"), [(False, 0), (True, FULL)])
+def test_after_an_update_only_a_server_ignores_a_bare_reset(make, server, hit):
+    replica = make(server=server)
+    replica.call("swap_two_rows")
+    replica.serve()
+    bare_reset(replica)
+    assert replica.serve() == hit
+
+
+@pytest.mark.parametrize("server", [False, True])
+@pytest.mark.parametrize("event", [pause, sleep, plain_reset, reload, new_version])
+def test_scratch_with_an_unknown_name_costs_no_hit(make, event, server):
+    replica = make(server=server)
+    layer = replica.workers[1].model.layers[0]
+    replica.serve()
+    for forward in (1.0, 2.0):
+        layer.last_rows = [torch.full([3], forward)]
+        layer.register_buffer("counts", torch.full([3], forward), persistent=server)
+        event(replica)
+        assert (replica.serve_afresh(), replica.faults) == (FULL, {})
+
+
+def test_scratch_does_not_make_an_invisible_change_look_like_an_update(make):
+    for strength in (1, 2):
+        replica = make(server=True)
+        replica.serve(OTHER_PROMPT)
+        replica.workers[1].model.register_buffer("counts", torch.ones(3))
+        replica.call("steer", strength)
+        assert replica.serve() == 0
+
+
+def test_a_tensor_that_changes_during_a_pause_is_no_scratch(make):
+    replica = make()
+    replica.serve()
+    replica.core.pause_scheduler()
+    replica.workers[1].model.direction = torch.ones(3)
+    replica.core.resume_scheduler()
+    assert replica.serve() == 0
+
+
+@pytest.mark.parametrize("obstacle", [Trained.pack, Trained.add_hook])
+@pytest.mark.parametrize("change", [Trained.change_one_value, Trained.change_a_scale, Trained.add_hook])
+def test_unreadable_weights_hide_no_change_of_the_rest(make, obstacle, change):
+    replicas = [make(prepare=obstacle) for _ in range(2)]
+    replicas[0].serve()
+    for replica in replicas:
+        plain_reset(replica)
+        assert replica.serve() == FULL
+        change(replica.workers[1])
+        replica.follow_tensors()
+        for hit in (0, FULL):
+            plain_reset(replica)
+            assert replica.serve() == hit
+        assert replica.faults == {"alone after a reset": 1}
 
 
 def test_an_update_of_many_calls_is_read_as_often_as_one_call(make):
     replica = make()
+    replica.serve()
     reads = []
     for calls in (1, 21):
         before = replica.reads
@@ -227,8 +379,7 @@ def test_a_trainer_in_the_same_process_needs_only_a_reset_of_vllms_own_cache(mak
 
 
 def test_a_server_compares_its_weights_within_a_reset_so_that_the_next_hit_does_not_wait(make):
-    replica = make()
-    replica.core.run_busy_loop = None  # the mark of an engine with its own process
+    replica = make(server=True)
     replica.serve()
     assert replica.core.reset_prefix_cache()
     reads = replica.reads
@@ -285,7 +436,8 @@ def test_sleeping_ranks_are_not_read_even_if_vllm_schedules_a_request(make, capl
     assert (replica.serve_afresh(), replica.reads) == (0, reads)
     assert "because the ranks sleep" in caplog.text
     executor.wake_up() if through_the_executor else replica.call("wake_up")
-    assert replica.serve_afresh() == FULL
+    replica.call("swap_two_rows")
+    assert replica.serve_afresh() == 0
     assert not replica.engine.connector.scheduler_side.epochs.alone
 
 
@@ -309,10 +461,11 @@ def test_no_reading_counts_without_a_new_answer_of_each_rank(make, fault):
     call = executor.collective_rpc
     earlier = []
     executor.collective_rpc = lambda *arguments: earlier.append(call(*arguments)) or earlier[-1]
-    replica.call("tell_rank")
+    replica.call("reload_weights")
     replica.serve()
     executor.collective_rpc = lambda *arguments: call(*arguments)[:1] + earlier[-1][1:] * (fault == "late")
-    replica.call("change_one_value")
+    replica.workers[1].change_one_value()
+    replica.call("reload_weights")
     assert replica.serve_afresh() == 0
     assert "weights changed" in replica.faults
 
@@ -334,7 +487,7 @@ def test_a_call_that_replaces_an_adapter_of_files_outdates_only_that_adapter(mak
     for worker in replica.workers:
         worker.put_adapter(1, 1)  # as vLLM loads it for the first request
     replica.serve(lora_request=lora)
-    replica.call("tell_rank")
+    pause(replica)
     assert replica.serve_afresh(lora_request=lora) == FULL
     replica.serve()
     replica.call("put_adapter", 1, 2)
@@ -342,3 +495,17 @@ def test_a_call_that_replaces_an_adapter_of_files_outdates_only_that_adapter(mak
     replica.serve(longer)
     other.call("put_adapter", 1, 2)
     assert (other.serve(longer, lora_request=lora), other.serve(longer)) == (0, 36)
+
+
+@pytest.mark.parametrize("packed", [False, True])
+def test_an_adapter_that_is_replaced_before_the_reset_loses_its_hits(make, tmp_path, packed):
+    replica = make(packed=packed)
+    lora = LoRARequest("style", 1, str(make_adapter(tmp_path)))
+    for worker in replica.workers:
+        worker.put_adapter(1, 1)  # as vLLM loads it for the first request
+    replica.serve(lora_request=lora)
+    for seed, hit in ((1, FULL), (2, 0), (3, 0)):
+        for worker in replica.workers:
+            worker.put_adapter(1, seed)
+        plain_reset(replica)
+        assert replica.serve(lora_request=lora) == hit

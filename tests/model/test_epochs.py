@@ -14,13 +14,15 @@ from kvledger.identity.ranks import Content
 from kvledger.keys import fingerprint
 from kvledger.scheduler.epochs import Epochs
 
-RESETS = {"Reset", "Pause", "ResetRefused"}
+RESETS = {"Reset", "RemoteReset", "Pause", "ResetRefused"}
 HINTS = {"ResetSparesConnector", "ServerResets"}
 REQUESTS = {"Request", "BlindRequest", "Step"}
 
 
-def content_of(weights: str) -> Content:
-    return Content(weights, "")
+def content_of(model: str, reads: str) -> Content | None:
+    """The model's `Visible`."""
+    looks = {"steered": "start", "v2": "v1" if reads == "some" else "v2"}
+    return None if reads == "none" else Content(looks.get(model, model), "", is_complete=reads == "all")
 
 
 def name_of(state: dict[str, Any]) -> str | None:
@@ -28,8 +30,8 @@ def name_of(state: dict[str, Any]) -> str | None:
     how, weights = state["epoch"]
     if how == "private":
         return None
-    facts = {"weights": weights} if how == "version" else {"content": content_of(weights)}
-    return "" if weights == "start" else fingerprint({"run": "run" * state["run"]} | facts)
+    facts = {"weights": weights} if how == "version" else {"content": [weights, ""]}
+    return "" if how == "start" else fingerprint({"run": "run" * state["run"]} | facts)
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +39,7 @@ def model(tmp_path_factory) -> graph.Graph:
     folder = tmp_path_factory.mktemp("tlc")
     module, config, dot = tlc.find("Epochs.tla"), tlc.find("Epochs.cfg").read_text(), folder / "graph.dot"
     dump = ["-dump", "dot,actionlabels", str(dot)]
-    output, code = tlc.launch(module, config, folder, timeout_s=120, short=True, options=dump)
+    output, code = tlc.launch(module, config, folder, timeout_s=600, short=True, options=dump)
     assert code == 0, output
     return graph.load("Epochs", dot.read_text())
 
@@ -50,12 +52,14 @@ class Vllm:
     def go_to(self, state: dict[str, Any], step: str = "") -> None:
         self.state = state
         self.step = step
-        self.are_readable = state["reads"]
-        self.at_start = content_of("start") if state["reads"] else None
+        self.are_readable = state["reads"] == "all"
+        self.are_comparable = state["reads"] != "none"
+        self.are_in_reach = step != "RemoteReset"
+        self.at_start = content_of("start", state["reads"])
         self.is_outdated = False
 
-    def read(self) -> Content | None:
-        return content_of(self.state["weights"]) if self.are_readable and self.step != "BlindRequest" else None
+    def read(self, *, with_parameters: bool = True) -> Content | None:
+        return None if self.step == "BlindRequest" else content_of(self.state["weights"], self.state["reads"])
 
     def are_paused(self) -> bool:
         return self.step == "Pause"
@@ -85,6 +89,9 @@ class Engine:
             epochs.weights_written("a call")
         elif step == "OwnCode":
             epochs.unknown_call("a call")
+        elif step == "OwnCodeWritesAdapter":
+            epochs.unknown_call("a call")
+            epochs.adapter_written()
         elif step in HINTS:
             epochs.hint(at_once=step == "ServerResets")
         return Engine(epochs, *(epoch or (self.epoch, self.mute or step == "SiblingLoads")))
@@ -97,6 +104,8 @@ class Engine:
             "seen": code._seen,
             "doubt": code._doubt.name,
             "content": code._content.parameters if code._content else "unknown",
+            "known": code._known[0] if code._known else "unknown",
+            "wasAlone": code._was_alone,
         }
         return seen.items() <= state.items() and (None if code.alone else self.epoch) == name_of(state)
 
@@ -130,5 +139,5 @@ def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
 
 def test_the_code_takes_each_step_as_the_model_does(model, caplog):
     caplog.set_level("ERROR", "kvledger.scheduler.epochs")
-    assert RESETS | REQUESTS | HINTS | {"Write", "OwnCode"} < set(model.summary()["actions"])
+    assert RESETS | REQUESTS | HINTS | {"Write", "OwnCode", "OwnCodeWritesAdapter"} < set(model.summary()["actions"])
     assert next(differences(model), None) is None

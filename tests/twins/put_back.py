@@ -121,6 +121,11 @@ def unseen_reset():
     return mock.patch.object(Changes, "hint")
 
 
+def trusted_code():
+    """Unknown code counts as harmless if the weights look the same."""
+    return mock.patch.object(Epochs, "unknown_call", Epochs.weights_written)
+
+
 def never_equal():
     """New weights get private keys, although they can be read."""
     return mock.patch.object(Epochs, "_share_by_content", lambda self, _content: self._go_private(is_cache_empty=False))
@@ -229,6 +234,7 @@ TWINS = {
         early_free,
         first_rank_only,
         unseen_reset,
+        trusted_code,
         never_equal,
         old_blocks,
         on_old_blocks,

@@ -63,6 +63,7 @@ class Adapters:
         if needs_digest or lora.load_inplace:
             self.written.removed(lora.lora_int_id)
         self.written.may_load(lora.lora_int_id, in_place=False)
+        self.written.loaded([lora])
         states = self._when_added.setdefault(lora.lora_path, {})
         if lora.load_inplace or lora.lora_int_id not in states:
             with contextlib.suppress(OSError, RuntimeError):  # the first request reports it

@@ -12,13 +12,18 @@ from kvledger.identity.written_adapters import WrittenAdapters
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
+    from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
 
 class Weights(Protocol):
     """Whoever must know that the weights may have changed."""
 
+    def before_change(self, *, is_known: bool = False) -> None: ...
+
     def weights_written(self, call: str) -> None: ...
+
+    def adapter_written(self) -> None: ...
 
     def unknown_call(self, call: str) -> None: ...
 
@@ -52,8 +57,8 @@ class Changes:
         self._read_only = read_only
         if (lora := vllm_config.lora_config) is not None:
             self._adapters.numbers.capacity = lora.max_cpu_loras
-            if self._ranks.are_readable:
-                self._adapters.written = WrittenAdapters(self._ranks.read_adapters, lora.max_loras)
+            if self._ranks.are_comparable:
+                self._adapters.written = WrittenAdapters(self._ranks, lora.max_loras)
 
     def before_call(self, method: object, arguments: tuple[Any, ...]) -> bool:
         """The engine is about to call its ranks. False if `ranks_called` need not hear of that call."""
@@ -62,6 +67,7 @@ class Changes:
         if effect is Effect.UNKNOWN and (name in self._read_only or self._is_empty(method)):
             return False
         if effect is not Effect.NONE or wakes_weights(name, arguments) is False:
+            self._weights.before_change(is_known=effect is Effect.WRITES)
             self._adapters.written.expect_write()
         elif name in ("add_lora", "pin_lora"):
             self.compare_adapters()  # later, what vLLM has loaded from files would look written
@@ -103,7 +109,7 @@ class Changes:
 
         A running server reads at once, because people time the first hit after a reset, and no trainer shares its process.
         """
-        if self._ranks.are_readable and self._ranks.are_serving():
+        if self._ranks.are_comparable and self._ranks.are_serving():
             self._weights.hint(at_once=True)
             return
         self._adapters.written.expect_write()
@@ -111,9 +117,16 @@ class Changes:
 
     def compare_adapters(self) -> None:
         """Call this before a request uses the store, and before a forward."""
-        paths = self._adapters.written.compare(self._adapters.numbers.in_use())
-        if paths is not None:
-            self._outdate(paths)
+        written = self._adapters.written.compare(self._adapters.numbers.in_use())
+        if written is not None:
+            self._outdate(written.paths)
+            if written.is_update:
+                self._weights.adapter_written()
+
+    def step_ended(self, output: "SchedulerOutput") -> None:
+        """The ranks load an adapter in the first step that needs it."""
+        if loras := [new.lora_request for new in output.scheduled_new_reqs if new.lora_request]:
+            self._adapters.written.loaded(loras)
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request, and has not yet looked into its cache."""

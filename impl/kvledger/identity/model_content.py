@@ -1,7 +1,8 @@
 """Finds the tensors, numbers and code that a model computes with. It reads no byte of a tensor.
 
 vLLM keeps many weights outside the parameters: in buffers, plain attributes, attention backends and quantisation methods.
-So every tensor counts unless its name is listed as scratch. A name that the list lacks costs hits, and gives no wrong KV.
+So every tensor counts unless its name is listed as scratch. The list need not be complete: an engine also finds out what serving
+has changed (`Epochs.before_change`). Unlisted scratch only keeps replicas from sharing after an update.
 """
 
 # ruff: noqa: SLF001 - torch has no public view of hooks, and a module may override `named_parameters`
@@ -25,10 +26,10 @@ _SCRATCH_BY_REASON = {
         \w*(workspace|scratch)\w* \w*topk_(indices|positions)(_buffer)? candidate_block_buffer valid_counts(_buffer)?
         topk_completion_counter route_counter _symm_buffer\w* _prefetch_(buffer|ids) _prefetched_lookup _uq_[kv]full_buf
         _octave_(mid_o|output|positions) _mid_o _cached_inv_perm_buf _topk_ragged_cache _nvfp4_fp8_out q_concat_buffer
-        _flag_buf device_buffer rows_per_expert""",
+        _flag_buf device_buffer rows_per_expert valid_topk_counts staged_rows candidate_blocks _mailbox _latent_output""",
     "data of the last step": r"""
         hidden_states positions per_layer_(inputs|embeddings) deepstack_input_embeds _ds_buffers _mtp_hidden_buffer
-        _(drafter|intermediate)_hidden_states(_buffer)? (visual|_mm)_token_mask _output _zero_expert_output
+        _(aux|drafter|intermediate)_hidden_states(_buffer)? (visual|_mm)_token_mask _output _zero_expert_output
         _routing_replay_out prepare_finalize _prefill_metadata _query_seq_lens _cu_2(_[kq])? mm_prefix_range""",
     "addresses": r"\w*_ptrs",
     "derived at the first use from values that count": r"""
@@ -50,16 +51,14 @@ _CLOSED_PACKAGES = _ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger", "ra
 """Outside _LAYER_CODE, their objects are configurations, connections and compilers, which lead to the whole process."""
 
 
-class UnreadableError(Exception):
-    """The message is a clause for the log."""
-
-
 class Content:
     """Tensors and facts by their paths. Equal replicas have equal paths."""
 
     def __init__(self) -> None:
         self.tensors: dict[str, torch.Tensor] = {}
         self.facts: dict[str, str] = {}
+        self.obstacles: list[str] = []
+        """Why a part of the model is missing here, as clauses for the log."""
         self._paths: dict[int, tuple[str, object]] = {}  # it keeps each object alive, so that no id comes twice
 
     def add_modules(self, modules: Mapping[str, nn.Module]) -> None:
@@ -80,7 +79,7 @@ class Content:
                 self.add(path, value._parameters)
                 self._add_module(path, value)
         elif type(value).__name__ == "CPUDNNLGEMMHandler":
-            raise _packed(path)
+            self.obstacles.append(_packed(path))
         elif _may_hold_weights(value) and self._is_new(path, value):
             self._add_attributes(path, _attributes(value))
             self._add_forward(path, value)
@@ -113,8 +112,8 @@ class Content:
         attributes = {name: value for name, value in vars(module).items() if name not in _OF_EVERY_MODULE}
         # The function holds a packed copy. `weight` is then empty, or a stale copy that no forward reads.
         if getattr(attributes.get("cpu_linear"), "__closure__", None):
-            raise _packed(path)
-        check_hooks(path, *module._forward_pre_hooks.values(), *module._forward_hooks.values())
+            self.obstacles.append(_packed(path))
+        self.add_hooks(path, *module._forward_pre_hooks.values(), *module._forward_hooks.values())
         self.facts[path] = type(module).__qualname__
         self._add_forward(path, module)
         self._add_attributes(path, attributes | module._buffers)
@@ -142,16 +141,16 @@ class Content:
             if function is None:
                 continue
             if name in own and not _is_method_of(owner, function):
-                check_hooks(path, function)
+                self.add_hooks(path, function)
             self.facts[f"{path}.{name}()"] = repr(list(_origins(function)))
 
-
-def check_hooks(path: str, *hooks: object) -> None:
-    """A foreign hook may steer the model by any state of the process, so no digest can name its effect."""
-    for hook in hooks:
-        for module, _ in _origins(hook):
-            if module.partition(".")[0] not in _ENGINE_PACKAGES:
-                raise UnreadableError(f"code of {module} hooks or replaces the forward of {path}")
+    def add_hooks(self, path: str, *hooks: object) -> None:
+        """A foreign hook may steer the model by any state of the process, so no digest can name its effect."""
+        origins = [origin for hook in hooks for origin in _origins(hook)]
+        foreign = [module for module, _ in origins if module.partition(".")[0] not in _ENGINE_PACKAGES]
+        if foreign:
+            self.obstacles.append(f"code of {foreign[0]} hooks or replaces the forward of {path}")
+            self.facts[f"{path} hooks"] = self.facts.get(f"{path} hooks", "") + repr(origins)
 
 
 def _origins(function: Any) -> Iterator[tuple[str, str]]:
@@ -219,5 +218,5 @@ def _may_hold_weights(value: object) -> bool:
     return is_foreign or module.startswith(_LAYER_CODE) or isinstance(value, SimpleNamespace)
 
 
-def _packed(path: str) -> UnreadableError:
-    return UnreadableError(f"vLLM has packed {path} for the CPU")
+def _packed(path: str) -> str:
+    return f"vLLM has packed {path} for the CPU"

@@ -5,14 +5,14 @@
 import bisect
 import itertools
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 import xxhash
 from torch import nn
 
-from kvledger.identity.model_content import Content, UnreadableError, check_hooks
+from kvledger.identity.model_content import Content
 from kvledger.identity.tensor_digest import digests_of
 
 _ALLOCATORS = {"vllm.device_allocator.cumem": "CuMemAllocator", "vllm.device_allocator.xpumem": "XpuMemAllocator"}
@@ -21,63 +21,116 @@ _BY_SLOT = ("_stacked", "adapter_enabled", "full_module_enabled")
 """The ends of the names under which vLLM's LoRA layers keep tensors with one entry for each slot."""
 
 
+class UnreadableError(Exception):
+    """Nothing can be read. The message is a clause for the log."""
+
+
+class AdapterDigests(NamedTuple):
+    """vLLM keeps an adapter on the host, and copies it into a slot on the device while requests use it."""
+
+    on_host: str
+    whole: str
+    """This also covers the slot. It equals `on_host` while the adapter has no slot."""
+
+    def matches(self, other: "AdapterDigests") -> bool:
+        """Whether the adapter is the same, although it may have entered or left its slot."""
+        both_have_slots = self.whole != self.on_host and other.whole != other.on_host
+        return self == other if both_have_slots else self.on_host == other.on_host
+
+
 class Reading(NamedTuple):
-    """What a rank holds. If `unreadable` is set, the other fields are empty."""
+    """The digests of what a rank holds."""
 
     parameters: str = ""
-    """The digest of the parameters. Serving never changes it."""
+    """Serving never changes these."""
     others: str = ""
-    """The digest of all else that decides the KV."""
-    adapters: Mapping[int, str] = {}
-    """The digest of each adapter, by its `lora_int_id`. It changes when the adapter enters or leaves the device."""
+    """All else that decides the KV, and any scratch that is not known as such."""
+    buffers: str = ""
+    """The part of `others` that a checkpoint can hold: the persistent buffers."""
+    facts: str = ""
+    """The part of `others` that is no tensor: classes, code and numbers."""
+    adapters: Mapping[int, AdapterDigests] = {}
+    """By `lora_int_id`."""
     size: int = 0
     """The bytes that were read."""
     unreadable: str = ""
-    """Why the weights cannot be read, as a clause for the log."""
+    """Why some weights cannot be read, as a clause for the log. The digests cover the rest."""
+    has_failed: bool = False
+    """Nothing was read, for the reason in `unreadable`."""
 
 
-def read_weights(worker: Any, *, only_adapters: bool = False) -> Reading:
+def read_weights(worker: Any, *, with_parameters: bool = True) -> Reading:
     """Runs in a rank whose weights are awake. It never raises."""
     try:
-        return _read(worker, only_adapters)
-    except UnreadableError as error:
-        return Reading(unreadable=str(error))
+        parameters, others, buffers = contents_of(worker)
+        facts = Content()
+        facts.facts = others.facts
+        digests, size = _digests([parameters if with_parameters else Content(), others, buffers, facts])
     except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
-        return Reading(unreadable=f"reading them failed with {error!r}")
+        return _failure(error)
+    of_parameters, of_others, of_buffers, of_facts = digests
+    obstacle = next(iter(parameters.obstacles + others.obstacles), "")
+    return Reading(of_parameters, of_others, of_buffers, of_facts, size=size, unreadable=obstacle)
 
 
-def _read(worker: Any, only_adapters: bool) -> Reading:
-    if worker.parallel_config.enable_eplb:
-        raise UnreadableError("the load balancer moves experts between the ranks")
-    if worker.model_config.is_moe and worker.parallel_config.data_parallel_size > 1:
-        raise UnreadableError("other data-parallel engines hold a part of the experts")
-    adapters = _adapters_of(worker.get_model())
-    of_models = () if only_adapters else contents_of(worker)
-    digests, size = _digests([*adapters.values(), *of_models])
-    by_number = dict(zip(adapters, digests, strict=False))
-    parameters, others = digests[len(adapters) :] or ("", "")
-    return Reading(parameters, others, by_number, size)
+def read_adapters(worker: Any, numbers: Collection[int] | None = None) -> Reading:
+    """Like `read_weights`, for the adapters with these numbers, or for all."""
+    try:
+        adapters = _adapters_of(worker.get_model(), numbers)
+        digests, size = _digests([content for pair in adapters.values() for content in pair])
+    except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
+        return _failure(error)
+    pairs = map(AdapterDigests, digests[::2], digests[1::2])
+    return Reading(adapters=dict(zip(adapters, pairs, strict=True)), size=size)
 
 
-def contents_of(worker: Any) -> tuple[Content, Content]:
-    """The parameters of the model and of its draft, and all else that they compute with."""
-    from vllm.model_executor.offloader.base import get_offloader
+def _failure(error: Exception) -> Reading:
+    cause = str(error) if isinstance(error, UnreadableError) else f"reading them failed with {error!r}"
+    return Reading(unreadable=cause, has_failed=True)
 
-    offloader = type(get_offloader()).__name__
-    if offloader not in _READABLE_OFFLOADERS:
-        raise UnreadableError(f"{offloader} lets layers share the memory of their parameters")
-    for hooks in (nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks):
-        check_hooks("every module", *hooks.values())
+
+def contents_of(worker: Any) -> tuple[Content, Content, Content]:
+    """What the digests `parameters`, `others` and `buffers` cover, for the model and its draft."""
     modules = dict(worker.get_model().named_modules(prefix="model"))
     if isinstance(draft := worker.get_draft_model(), nn.Module):
         modules.update(draft.named_modules(prefix="draft"))
-    parameters = Content()
-    for path, module in modules.items():
-        parameters.add(path, module._parameters)
+
     others = Content()
+    for hooks in (nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks):
+        others.add_hooks("every module", *hooks.values())
     others.add_modules(modules)
     _drop_unused(others, modules)
-    return parameters, others
+
+    parameters = Content()
+    buffers = Content()
+    moving, parameters.obstacles = _moving_modules(worker, modules.values())
+    if worker.model_config.is_moe and worker.parallel_config.data_parallel_size > 1:
+        parameters.obstacles.append("other data-parallel engines hold a part of the experts")
+    for path, module in modules.items():
+        if module not in moving:
+            parameters.add(path, module._parameters)
+            persistent = [f"{path}.{name}" for name in module._buffers.keys() - module._non_persistent_buffers_set]
+            buffers.tensors |= {name: others.tensors[name] for name in persistent if name in others.tensors}
+    return parameters, others, buffers
+
+
+def _moving_modules(worker: Any, modules: Iterable[nn.Module]) -> tuple[set[nn.Module], list[str]]:
+    """The modules whose parameters vLLM overwrites while it serves, and the reasons."""
+    from vllm.model_executor.offloader.base import get_offloader
+
+    roots = []
+    reasons = []
+    if worker.parallel_config.enable_eplb:
+        roots += [module for module in modules if hasattr(module, "get_expert_weights")]
+        reasons.append("the load balancer moves experts between the ranks")
+    offloader = get_offloader()
+    if (name := type(offloader).__name__) not in _READABLE_OFFLOADERS:
+        reason = f"{name} lets layers share the memory of their parameters"
+        if not hasattr(offloader, "module_offloaders"):
+            raise UnreadableError(reason)
+        roots += [layer.module for layer in offloader.module_offloaders]
+        reasons.append(reason)
+    return {module for root in roots for module in root.modules()}, reasons
 
 
 def _drop_unused(others: Content, modules: Mapping[str, nn.Module]) -> None:
@@ -96,23 +149,31 @@ def _drop_unused(others: Content, modules: Mapping[str, nn.Module]) -> None:
             del others.tensors[path]
 
 
-def _adapters_of(model: nn.Module) -> dict[int, Content]:
+def _adapters_of(model: nn.Module, numbers: Collection[int] | None) -> dict[int, tuple[Content, Content]]:
+    """What the two `AdapterDigests` cover."""
     manager = getattr(model, "lora_manager", None)
     if manager is None:
         return {}
     contents = {}
     for number, adapter in manager.list_adapters().items():  # `get_adapter` would change the order of eviction
-        content = Content()
-        for name, weights in adapter.loras.items():
-            content.add(f"adapter.{name}", (weights.lora_a, weights.lora_b))
-            content.facts[f"adapter.{name}"] = repr(weights.scaling)
-        for name, whole in adapter.modules_to_save.items():
-            content.add(f"saved.{name}", (whole.weight, whole.bias))
+        if numbers is not None and number not in numbers:
+            continue
+        whole = _host_copy_of(adapter)
         if number in manager.lora_index_to_id:
             slot = manager.lora_index_to_id.index(number)
-            content.add("slot", {name: _slot_of(layer, slot) for name, layer in manager.modules.items()})
-        contents[number] = content
+            whole.add("slot", {name: _slot_of(layer, slot) for name, layer in manager.modules.items()})
+        contents[number] = (_host_copy_of(adapter), whole)
     return contents
+
+
+def _host_copy_of(adapter: Any) -> Content:
+    content = Content()
+    for name, weights in adapter.loras.items():
+        content.add(f"adapter.{name}", (weights.lora_a, weights.lora_b))
+        content.facts[f"adapter.{name}"] = repr(weights.scaling)
+    for name, saved in adapter.modules_to_save.items():
+        content.add(f"saved.{name}", (saved.weight, saved.bias))
+    return content
 
 
 def _slot_of(layer: nn.Module, slot: int) -> dict[str, list[torch.Tensor]]:

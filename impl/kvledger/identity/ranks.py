@@ -3,12 +3,12 @@
 import logging
 import secrets
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple, TypeVar
 
 from kvledger.clock import real_time
 from kvledger.identity.rank_calls import is_empty_method, wakes_weights
-from kvledger.identity.rank_weights import Reading, read_weights
+from kvledger.identity.rank_weights import AdapterDigests, Reading, read_adapters, read_weights
 from kvledger.keys import fingerprint
 from kvledger.vllm_glue import reach
 
@@ -25,23 +25,32 @@ class Content(NamedTuple):
 
     parameters: str
     others: str
+    buffers: str = ""
+    facts: str = ""
+    is_complete: bool = True
+
+    @property
+    def weights(self) -> tuple[str, str]:
+        """What a checkpoint holds, and so what training changes."""
+        return self.parameters, self.buffers
 
     def __str__(self) -> str:
         return f"parameters={self.parameters} others={self.others}"
 
 
-def answer(worker: Any, ticket: str, subject: str, method: str) -> tuple[str, object]:
+def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, object]:
     """Runs in a rank. After a call that has failed on one rank, vLLM may take another rank's old answer for the next answer."""
     questions: dict[str, Callable[[], object]] = {
         "weights": lambda: read_weights(worker),
-        "adapters": lambda: read_weights(worker, only_adapters=True),
-        "method": lambda: is_empty_method(worker, method),
+        "others": lambda: read_weights(worker, with_parameters=False),
+        "adapters": lambda: read_adapters(worker, argument),
+        "method": lambda: is_empty_method(worker, argument),
     }
     return ticket, questions[subject]()
 
 
 class Ranks:
-    """The `count` ranks of vLLM's EngineCore `core`. No method raises: `obstacle` says why an answer is None."""
+    """The `count` ranks of vLLM's EngineCore `core`. No method raises: `obstacle` says why a reading is None or incomplete."""
 
     def __init__(self, core: Any, count: int = 1) -> None:
         self.at_start: Content | None = None
@@ -58,17 +67,29 @@ class Ranks:
             gigabytes = sum(reading.size for reading in readings) / 1e9
             seconds = real_time() - began
             logger.info("kvledger: read %.2f GB of weights in %.3f s: %s", gigabytes, seconds, self.at_start)
+        if not self.are_readable:
+            logger.info("kvledger: not all weights can be read, because %s", self.obstacle)
 
     @property
     def are_readable(self) -> bool:
-        """An obstacle of the start lasts, so the ranks are not asked again."""
+        """Whether all weights could be read at the start. Only then can a digest name an epoch."""
+        return self.at_start is not None and self.at_start.is_complete
+
+    @property
+    def are_comparable(self) -> bool:
+        """Whether any weights could be read at the start. Otherwise the ranks are not asked again."""
         return self.at_start is not None
+
+    @property
+    def are_in_reach(self) -> bool:
+        """Whether the engine runs inside a program, which can then change the model without a call to the ranks."""
+        return not reach.has_own_process(self._core)
 
     def are_paused(self) -> bool:
         return reach.is_paused(self._core)
 
     def are_serving(self) -> bool:
-        return reach.has_own_process(self._core) and not self.are_paused()
+        return not self.are_in_reach and not self.are_paused()
 
     def called(self, name: str, arguments: tuple[Any, ...], *, worked: bool) -> None:
         """vLLM's executor does not note a sleep that has failed on one rank, or that a program has sent to the ranks itself."""
@@ -76,51 +97,65 @@ class Ranks:
         if wakes is False or (wakes and worked):
             self._are_asleep = not wakes
 
-    def read(self) -> Content | None:
-        readings = self._readings("weights") if self.are_readable else None
+    def read(self, *, with_parameters: bool = True) -> Content | None:
+        subject = "weights" if with_parameters else "others"
+        readings = self._readings(subject) if self.are_comparable else None
         return _content(readings) if readings else None
 
-    def read_adapters(self) -> dict[int, str | None] | None:
-        """The digest of each adapter, by its number. The digest is None if only some ranks hold the adapter."""
-        readings = self._readings("adapters")
+    def read_adapters(self, numbers: Collection[int] | None = None) -> dict[int, AdapterDigests | None] | None:
+        """The digests of these adapters, or of all, by number. They are None if only some ranks hold the adapter."""
+        readings = self._readings("adapters", numbers)
         if readings is None:
             return None
-        digests: dict[int, str | None] = {}
+        digests: dict[int, AdapterDigests | None] = {}
         for number in {number for reading in readings for number in reading.adapters}:
-            by_rank = [reading.adapters.get(number) for reading in readings]
-            digests[number] = fingerprint({"ranks": by_rank}) if all(by_rank) else None
+            by_rank = [reading.adapters[number] for reading in readings if number in reading.adapters]
+            joined = AdapterDigests(_join(one.on_host for one in by_rank), _join(one.whole for one in by_rank))
+            digests[number] = joined if len(by_rank) == len(readings) else None
         return digests
 
     def is_empty(self, method: str) -> bool:
         """Whether this method of the workers does nothing, as with a liveness probe."""
         answers = self._ask("method", bool, method)
-        return not isinstance(answers, str) and all(answers)
+        return not isinstance(answers, str) and sum(answers) == self._count
 
-    def _readings(self, subject: str) -> list[Reading] | None:
+    def _readings(self, subject: str, argument: object = None) -> list[Reading] | None:
         if self._are_asleep or reach.are_weights_asleep(self._core):
             self.obstacle = "the ranks sleep"
-        elif isinstance(readings := self._ask(subject, Reading), str):
+            return None
+        readings = self._ask(subject, Reading, argument)
+        if isinstance(readings, str):
             self.obstacle = readings
-        elif causes := [reading.unreadable for reading in readings if reading.unreadable]:
+            return None
+        if len(readings) != self._count:
+            cause = f"{len(readings)} of {self._count} ranks answer this process, as with an external launcher"
+            self.obstacle = cause
+            if self.are_readable or not readings:
+                return None
+            readings = [reading._replace(unreadable=cause) for reading in readings]
+        if causes := [reading.unreadable for reading in readings if reading.unreadable]:
             self.obstacle = causes[0]
-        else:
-            return readings
-        return None
+        return None if any(reading.has_failed for reading in readings) else readings
 
-    def _ask(self, subject: str, kind: type[T], method: str = "") -> list[T] | str:
-        """The answers of all ranks, or why some are missing."""
+    def _ask(self, subject: str, kind: type[T], argument: object) -> list[T] | str:
+        """The ranks' answers to this very question, or why there are none."""
         ticket = secrets.token_hex(8)
         try:
-            replies = reach.ask_ranks(self._core, answer, (ticket, subject, method), TIMEOUT_S)
-            answers = [value for returned, value in replies if returned == ticket and isinstance(value, kind)]
+            replies = reach.ask_ranks(self._core, answer, (ticket, subject, argument), TIMEOUT_S)
+            return [value for returned, value in replies if returned == ticket and isinstance(value, kind)]
         except Exception as error:  # noqa: BLE001 - unknown weights cost hits, and must not end the engine
             return f"the call to the ranks has failed with {error!r:.200}"
-        if len(answers) != self._count:
-            return f"{len(answers)} of {self._count} ranks answer this process, as with an external launcher"
-        return answers
 
 
 def _content(readings: list[Reading]) -> Content:
-    parameters = fingerprint({"ranks": [reading.parameters for reading in readings]})
-    others = fingerprint({"ranks": [reading.others for reading in readings]})
-    return Content(parameters, others)
+    return Content(
+        parameters=_join(reading.parameters for reading in readings),
+        others=_join(reading.others for reading in readings),
+        buffers=_join(reading.buffers for reading in readings),
+        facts=_join(reading.facts for reading in readings),
+        is_complete=not any(reading.unreadable for reading in readings),
+    )
+
+
+def _join(digests: Iterable[str]) -> str:
+    return fingerprint({"ranks": list(digests)})

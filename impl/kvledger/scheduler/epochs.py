@@ -3,11 +3,11 @@
 A reset or a call to the ranks only raises a doubt. The next request or forward decides, by the first rule that applies:
 
 - With `training_run`, a version that came after a reset and after the last write names the weights (contract G16).
-- Weights that are equal to those of the last reading keep their epoch, unless a bare reset asks to forget the stored objects.
-- Other weights are named by their content. The weights of the start have the empty name.
-- Weights that cannot be read get a private epoch, which no other engine has.
+- New weights, or an adapter that a call has written, are an *update*. If all weights can be read, their content names the epoch.
+- A model that reads as before keeps its epoch, unless unknown code has run, or a bare reset asks to forget the stored objects.
+- Otherwise the engine is isolated: it gets a private epoch, which no other engine has.
 
-With `fixed_weights`, only vLLM's own calls and a version raise a doubt.
+So a digest can show a change, but cannot rule one out. With `fixed_weights`, only vLLM's own calls and a version raise a doubt.
 """
 
 import enum
@@ -68,15 +68,15 @@ _RESET = Cause(
     "vLLM has reset its caches (a pause, a sleep or reset_prefix_cache), as it does before new weights", avoidable=True
 )
 _VERSION = Cause("vLLM was told a new version of its weights")
+_ISOLATED = "this engine now shares with nobody (it has private keys), because "
 _FORGOTTEN = (
-    "this engine now shares with nobody (it has private keys), because reset_prefix_cache with reset_connector "
-    "asks it to forget what was "
-    "stored. To share again, restart the engine. To keep the stored KV, leave out reset_connector, or set fixed_weights: true"
+    f"{_ISOLATED}reset_prefix_cache with reset_connector asks it to forget what was stored. "
+    "To share again, restart the engine. To keep the stored KV, leave out reset_connector, or set fixed_weights: true"
 )
 
 
 class Doubt(enum.IntEnum):
-    """The strongest sign of new weights since the last request."""
+    """The strongest sign of a change since the last request."""
 
     NONE = enum.auto()
     HINT = enum.auto()
@@ -84,6 +84,11 @@ class Doubt(enum.IntEnum):
     RESET = enum.auto()
     """A *bare* reset of the connector, which belongs to no pause and to no call."""
     UPDATE = enum.auto()
+    """A pause, a sleep, a version, or one of vLLM's own calls. These change nothing that a digest could miss."""
+    CODE = enum.auto()
+    """Unknown code has run on the ranks."""
+    ADAPTER = enum.auto()
+    """Unknown code has written an adapter, as a trainer does."""
 
 
 class Epochs:
@@ -112,45 +117,79 @@ class Epochs:
         self._outdate = outdate
         self._ranks = Ranks(None)
         self._content: Content | None = None  # of the last reading
+        self._known: tuple[str, str] | None = None  # the weights of the last complete reading
+        self._has_served = False  # forwards may have run since the last reading, and no call has come
+        self._was_alone = False
         self._name = ""
         self._seen = UNTOLD  # the last version that cannot name new weights any more
         self._fresh = True  # no request has come since the start or the last reset
         self._doubt = Doubt.NONE
-        self._cause: Cause | None = None  # until the log has said it
+        # For the log, until the next request.
+        self._cause: Cause | None = None
+        self._unknown_calls: frozenset[str] = frozenset()
+        self._owes_warning = False
 
     def started(self, ranks: Ranks) -> None:
         """These ranks hold the weights that the namespace stands for."""
         self._ranks = ranks
-        self._content = ranks.at_start
+        self._remember(ranks.at_start)
+        self._has_served = not ranks.are_in_reach  # a server may run dummy batches at any time
 
     @property
     def is_in_doubt(self) -> bool:
         """Whether the next request may find another epoch."""
         return self._doubt is not Doubt.NONE
 
+    def before_change(self, *, is_known: bool = False) -> None:
+        """Find out what serving has changed, before anybody else can. `is_known`: one of vLLM's own calls will write."""
+        if self._has_served and (is_known or not self._fixed):
+            self._discount_serving(self._ranks.read(with_parameters=False))
+            self._has_served = False
+
+    def _discount_serving(self, now: Content | None) -> None:
+        """Forwards overwrite scratch tensors, whatever their names are. That is no change of the model.
+
+        A trainer or a program in the engine's process may have written without a call, so its buffers and facts still count.
+        """
+        before = self._content
+        if not self._has_served or now is None or before is None or now.is_complete != before.is_complete:
+            return
+        is_untouched_server = not self._name and not self._ranks.are_in_reach
+        if is_untouched_server or (now.buffers, now.facts) == (before.buffers, before.facts):
+            self._remember(now._replace(parameters=before.parameters))
+
     def weights_written(self, call: str = "a call") -> None:
         """`Write`: one of vLLM's own calls has changed the weights of the ranks."""
-        self._may_be_written(Cause(f"{call} may have changed the weights"))
+        self._called(Doubt.UPDATE, Cause(f"{call} may have changed the weights"))
 
     def unknown_call(self, call: str) -> None:
         """`OwnCode`: the ranks have run code that kvledger does not know, such as a worker extension."""
         if not self._fixed:
-            self._may_be_written(Cause(f"kvledger cannot tell whether {call} has changed the weights", avoidable=True))
+            self._unknown_calls |= {call}
+            self._called(
+                Doubt.CODE, Cause(f"kvledger cannot tell whether {call} has changed the weights", avoidable=True)
+            )
+
+    def adapter_written(self) -> None:
+        """`OwnCodeWritesAdapter`, if unknown code has run."""
+        if self._doubt is Doubt.CODE:
+            self._doubt = Doubt.ADAPTER
 
     def hint(self, *, at_once: bool = False) -> None:
         """`ResetSparesConnector`, or `ServerResets` if the weights shall be compared at once."""
         if self._fixed or self.is_in_doubt:
             return
-        if not (at_once and self._is_equal(self._ranks.read())):
+        if not (at_once and self._is_equal(self._read())):
             self._read_later(Doubt.HINT)
 
     def _read_later(self, doubt: Doubt) -> None:
-        if self._ranks.are_readable and not self._fixed:
+        if self._ranks.are_comparable and not self._fixed:
+            self.before_change()
             self._doubt = max(self._doubt, doubt)
             self._note(_RESET)
 
-    def _may_be_written(self, cause: Cause) -> None:
-        self._doubt = Doubt.UPDATE
+    def _called(self, doubt: Doubt, cause: Cause) -> None:
+        self._doubt = max(self._doubt, doubt)
         self._seen = self._told_version()
         self._note(cause)
 
@@ -162,18 +201,17 @@ class Epochs:
     def _hear_version(self) -> str:
         told = self._told_version()
         if told != self._seen:
-            self._doubt = Doubt.UPDATE
+            self._doubt = max(self._doubt, Doubt.UPDATE)
             self._note(_VERSION)
         return told
 
     def reset(self, *, refused: bool, mute: bool = False) -> Epoch:
-        """`Reset` and `Pause`, or `ResetRefused` if vLLM has kept its prefix cache. `mute`: the engine is mute so far."""
+        """`Reset`, `RemoteReset` and `Pause`, or `ResetRefused` if vLLM has kept its cache. `mute`: the engine is mute so far."""
         told = self._hear_version()
         if not refused and not self._fresh:
             self._fresh = True
             self._seen = told
-        if self._ranks.are_readable:
-            self._read_later(Doubt.UPDATE if self._ranks.are_paused() else Doubt.RESET)
+        self._read_later(self._doubt_of_reset())
         if self._ranks.are_readable or (self._fixed and not self.is_in_doubt):
             return Epoch(self._name, mute and refused)
         self._note(_RESET)
@@ -188,6 +226,16 @@ class Epochs:
         self._go_private(is_cache_empty=not refused)
         return Epoch(self._name, refused)
 
+    def _doubt_of_reset(self) -> Doubt:
+        start = self._ranks.at_start
+        if start is None or not start.is_complete:
+            return Doubt.HINT  # the reset itself isolates the engine, and the reading is for later comparisons
+        if self._ranks.are_paused():
+            return Doubt.UPDATE
+        # A trainer's reset may reach a server just after the first request.
+        is_trained = not self.alone and self._known != start.weights
+        return Doubt.HINT if is_trained and not self._ranks.are_in_reach else Doubt.RESET
+
     def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
         """`Request`, or `Step` of the running requests: the next epoch, if the keys change."""
         if self._fresh and not admitting:
@@ -198,42 +246,56 @@ class Epochs:
         self._fresh = False
         self._seen = told
         has_new_keys = self.is_in_doubt and self._decide(told if is_named else None, first=first)
-        if self._cause is not None and self.alone and self._content is None:
-            self._say_alone(self._cause)
+        if self._owes_warning and self.alone:
+            self._warn()
         self._doubt = Doubt.NONE
         self._cause = None
+        self._unknown_calls = frozenset()
+        self._owes_warning = False
+        self._has_served = True
         if not has_new_keys:
             return None
         return Epoch(self._name, ledger.mute or (self._outdate is None and not first))
 
     def _decide(self, version: str | None, *, first: bool) -> bool:
-        """Read the weights, and choose their epoch. False if the epoch stays."""
-        content = self._ranks.read()
-        has_changed = not self._is_equal(content)
-        if has_changed:
-            self._content = content
-            if self._outdate is not None:
-                self._outdate()
+        """`Choice`: read the weights, and choose their epoch. False if the epoch stays."""
+        content = self._read()
+        is_equal = self._is_equal(content)
+        known = self._known
+        self._remember(content)
         if version is not None:
             self._share_by_version(version)
-        elif content is None:
+        elif content is None or not self._is_complete(content):
+            if is_equal and self._doubt is Doubt.HINT:
+                return False
             self._go_private(is_cache_empty=first)
-        elif has_changed:
+        elif content.weights != known or self._doubt is Doubt.ADAPTER:
+            if is_equal and not self.alone:
+                return False
             self._share_by_content(content)
-        elif self._doubt is Doubt.RESET and content == self._ranks.at_start:
-            self._faults.record("alone after a reset", _FORGOTTEN)
-            self._go_private(is_cache_empty=first)
-        else:
+        elif is_equal and self._doubt not in (Doubt.RESET, Doubt.CODE):
             return False
+        else:
+            self._go_private(is_cache_empty=first)
+        if self._outdate is not None:
+            self._outdate()
         return True
 
+    def _read(self) -> Content | None:
+        content = self._ranks.read()
+        self._discount_serving(content)
+        return content
+
+    def _remember(self, content: Content | None) -> None:
+        self._content = content
+        if content is not None and self._is_complete(content):
+            self._known = content.weights
+
+    def _is_complete(self, content: Content) -> bool:
+        return content.is_complete and self._ranks.are_readable
+
     def _is_equal(self, content: Content | None) -> bool:
-        if content is None or self._content is None:
-            return False
-        if self._doubt <= Doubt.HINT and self._content == self._ranks.at_start:
-            # Ordinary servers reset their caches, too. They must keep their keys even if a buffer changes by serving.
-            return content.parameters == self._content.parameters
-        return content == self._content
+        return content is not None and content == self._content
 
     def _share_by_version(self, version: str) -> None:
         self._name = fingerprint({"run": self._run, "weights": version})
@@ -242,8 +304,10 @@ class Epochs:
         logger.info("kvledger: this engine shares with those of run %r that have weight version %r", self._run, version)
 
     def _share_by_content(self, content: Content) -> None:
-        is_start = content == self._ranks.at_start
-        self._name = "" if is_start else fingerprint({"run": self._run, "content": content})
+        # Whatever has isolated the engine may still be there, so it stays away from the engines that nobody has touched.
+        is_start = content == self._ranks.at_start and not self._was_alone
+        digests = [content.parameters, content.others]
+        self._name = "" if is_start else fingerprint({"run": self._run, "content": digests})
         self.alone = False
         self.trusts_siblings = False  # a prefill engine may get the update earlier, later or never
         logger.info("kvledger: the weights have changed; this engine shares with those that have %s", content)
@@ -251,17 +315,33 @@ class Epochs:
     def _go_private(self, *, is_cache_empty: bool) -> None:
         self._name = secrets.token_hex(4)
         self.alone = True
+        self._was_alone = True
+        self._owes_warning = True
         self.trusts_siblings = is_cache_empty  # a reset empties the caches of all connectors
 
-    def _say_alone(self, cause: Cause) -> None:
-        said = [f"this engine now shares with nobody (it has private keys), because {cause.text}"]
-        said.append(f"The weights cannot be compared, because {self._ranks.obstacle}")
+    def _warn(self) -> None:
+        """Say why the engine is isolated, and how to avoid that."""
+        cause = self._cause or _RESET
+        if self._content is None or not self._is_complete(self._content):
+            said = [f"{_ISOLATED}{cause.text}", f"Not all weights can be compared, because {self._ranks.obstacle}"]
+        elif self._doubt is Doubt.RESET:
+            self._faults.record("alone after a reset", _FORGOTTEN)
+            return
+        elif self._unknown_calls:
+            calls = " and ".join(sorted(self._unknown_calls))
+            cause = Cause(f"{calls} may have changed what the model computes", avoidable=True)
+            said = [f"{_ISOLATED}{cause.text}", "The weights look the same, but code can change a model in other ways"]
+        else:
+            cause = Cause("its weights are the same, but the rest of its model cannot be shown to be unchanged")
+            said = [f"{_ISOLATED}{cause.text}"]
         if self._run:
             said.append("To share again, pause vLLM, give it the weights, then a new weight version, and resume")
+        elif self._ranks.are_readable:
+            said.append("To share again, restart the engine, or give it new weights")
         else:
             said.append("To share again, restart the engine. To share after new weights, set training_run")
         if cause.avoidable:
-            said.append("If the weights never change, set fixed_weights: true")
+            said.append("If the model never changes, set fixed_weights: true")
         if cause.avoidable and cause is not _RESET:
             said.append("If that call only reads, list it in read_only_calls")
         self._faults.record("alone after a reset" if cause is _RESET else "weights changed", ". ".join(said))

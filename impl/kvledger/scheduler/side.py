@@ -428,6 +428,8 @@ class SchedulerSide(OldSchedulerCalls):
     def step_ended(self, output: "SchedulerOutput | None" = None) -> None:
         """The output of this schedule has arrived; by default, that of the oldest schedule. Call this before `apply_reports`."""
         self.confirmed.end_step(output)
+        if output is not None:
+            self.changes.step_ended(output)
 
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
         """What vLLM hears of the loads of all connectors: request ids, and the blocks that have not arrived."""

@@ -188,10 +188,9 @@ class Settings:
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "Your promise that nothing changes the weights of the running engine. The engine then keeps its keys after a "
-        "pause, a sleep, a cache reset or an unknown call to its ranks, without reading the weights. Turn it on if you "
-        "use such calls and [the weights cannot be read](docs/reference/sharing.md#weights-that-cannot-be-read), or "
-        "reading takes too long.",
+        "Your promise that nothing changes the model of the running engine. The engine then keeps its keys after a "
+        "pause, a sleep, a cache reset or an unknown call to its ranks, without reading the weights. Turn it on if such "
+        "calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights), or if reading takes too long.",
     )
     read_weights: bool = _setting(
         True,
@@ -202,9 +201,9 @@ class Settings:
     read_only_calls: tuple[str, ...] = _setting(
         (),
         config_values.call_names,
-        "Calls to the ranks after which the engine need not read its weights, such as a frequent probe. Give names of "
-        "worker methods, or `module.qualname` of functions, as a JSON list or separated by commas. If a listed call "
-        "does change the weights, requests hit KV of the wrong weights.",
+        "Calls to the ranks that do not change the model, such as a probe. The engine keeps its keys after them, without "
+        "reading its weights. Give names of worker methods, or `module.qualname` of functions, as a JSON list or separated "
+        "by commas. If a listed call does change the model, requests hit wrong KV.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",

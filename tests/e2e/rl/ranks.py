@@ -66,6 +66,12 @@ class Trainer:
         compute = model.compute_logits
         model.compute_logits = lambda *arguments, **options: compute(*arguments, **options).clone()
 
+    def steer(self: Any, strength: float) -> None:
+        """Changes the KV, but no tensor and no `forward`."""
+        method = self.get_model().model.layers[0].mlp.down_proj.quant_method
+        apply = method.apply
+        method.apply = lambda *arguments, **options: apply(*arguments, **options) + strength
+
     def receive(self: Any, file: str) -> None:
         self.get_model().load_weights(load_file(file).items())
         with set_current_vllm_config(self.vllm_config):

@@ -19,6 +19,7 @@ SURVIVES = since(36)
 def engines(site):
     """The reference and two replicas."""
     connector = ledger(site.store.master_address)
+    connector["kv_connector_extra_config"]["read_only_calls"] = ["report_device"]
     replicas = [site.shared(tensor_parallel_size=2, kv_transfer_config=connector, seed=seed) for seed in (1, 2)]
     return [site.shared(tensor_parallel_size=2), *replicas]
 
@@ -38,7 +39,7 @@ def swap_the_ranks(matrix):
 def test_earlier_weights_get_their_hits_back(engines, site, run):
     reference, *replicas = engines
     prompt = run.prompt()
-    history = [site.start_weights, run.weights(), run.weights()]
+    history = [run.weights(), site.start_weights, run.weights()]
     for first_hit in (0, FULL_HIT):
         for weights in history:
             replay(nemo_separate(weights), *engines)

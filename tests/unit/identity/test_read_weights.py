@@ -12,11 +12,12 @@ from torch.testing._internal.two_tensor import TwoTensor
 from vllm.device_allocator import AllocationData
 from vllm.device_allocator.cumem import CuMemAllocator
 from vllm.model_executor import parameter
+from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 from vllm.model_executor.offloader import PrefetchOffloader, base
 
 from kvledger.identity import rank_weights
-from kvledger.identity.rank_weights import Reading, read_weights
+from kvledger.identity.rank_weights import Reading, read_adapters, read_weights
 from tests.support.workers import Layer, Worker
 
 
@@ -38,6 +39,19 @@ def refusal(worker, monkeypatch):
 
 
 @pytest.fixture
+def obstacle(worker):
+    """Returns why a part of the worker is unreadable, and fails if that hides a change of its second layer."""
+
+    def read_around_a_change():
+        before = read_weights(worker)
+        worker.model.layers[1].weight.neg_()
+        assert read_weights(worker).parameters != before.parameters
+        return before.unreadable
+
+    return read_around_a_change
+
+
+@pytest.fixture
 def put_to_sleep(monkeypatch):
     """vLLM's allocator says that the tensor's memory is unmapped."""
     monkeypatch.setattr(CuMemAllocator, "instance", CuMemAllocator())
@@ -50,9 +64,9 @@ def put_to_sleep(monkeypatch):
 
 
 def changed_by(worker, change):
-    before = read_weights(worker)
+    before = read_weights(worker)._replace(adapters=read_adapters(worker).adapters)
     change()
-    after = read_weights(worker)
+    after = read_weights(worker)._replace(adapters=read_adapters(worker).adapters)
     assert before.unreadable == after.unreadable == ""
     return [name for name in ("parameters", "others", "adapters") if getattr(before, name) != getattr(after, name)]
 
@@ -176,9 +190,9 @@ def steer(*_):
         lambda _: nn.modules.module.register_module_forward_hook(steer),
     ],
 )
-def test_a_foreign_hook_is_unreadable(layer, refusal, register):
+def test_a_foreign_hook_is_unreadable(layer, obstacle, register):
     with register(layer):
-        assert f"code of {__name__} hooks" in refusal()
+        assert f"code of {__name__} hooks" in obstacle()
 
 
 def test_a_hook_of_vllm_does_not_count(worker, layer):
@@ -194,15 +208,15 @@ def test_a_replaced_forward_is_unreadable_until_it_is_put_back(worker, layer):
 
 
 @pytest.mark.parametrize("remove_weight", [True, False])
-def test_packed_weights_are_unreadable(layer, refusal, remove_weight):
+def test_packed_weights_are_unreadable(layer, obstacle, remove_weight):
     dispatch_cpu_unquantized_gemm(layer, remove_weight)
-    assert refusal() == "vLLM has packed model.layers.0 for the CPU"
+    assert obstacle() == "vLLM has packed model.layers.0 for the CPU"
 
 
-def test_the_handler_of_a_quantised_kernel_is_unreadable(layer, refusal):
+def test_the_handler_of_a_quantised_kernel_is_unreadable(layer, obstacle):
     dispatch_cpu_unquantized_gemm(layer, remove_weight=False)
     layer.quant_method = Method([cell.cell_contents for cell in vars(layer).pop("cpu_linear").__closure__])
-    assert "vLLM has packed model.layers.0.quant_method" in refusal()
+    assert "vLLM has packed model.layers.0.quant_method" in obstacle()
 
 
 @pytest.mark.parametrize(
@@ -223,14 +237,28 @@ def test_sleeping_memory_is_unreadable(layer, refusal, put_to_sleep):
     assert refusal() == "the memory of model.layers.0.weight sleeps"
 
 
-def test_prefetched_layers_are_unreadable(refusal, monkeypatch):
-    monkeypatch.setattr(base, "_instance", object.__new__(PrefetchOffloader))  # its constructor needs a GPU
-    assert "PrefetchOffloader" in refusal()
+def test_prefetched_layers_are_left_out(worker, layer, obstacle, monkeypatch):
+    offloader = object.__new__(PrefetchOffloader)  # its constructor needs a GPU
+    offloader.module_offloaders = [SimpleNamespace(module=layer)]
+    monkeypatch.setattr(base, "_instance", offloader)
+    before = read_weights(worker)
+    layer.weight.neg_()
+    assert read_weights(worker) == before
+    assert "PrefetchOffloader" in obstacle()
 
 
-def test_moving_experts_are_unreadable(worker, refusal):
+def test_an_unknown_offloader_makes_all_weights_unreadable(refusal, monkeypatch):
+    monkeypatch.setattr(base, "_instance", Method(None))
+    assert "Method lets layers share" in refusal()
+
+
+def test_moving_experts_are_left_out(worker, layer, obstacle):
     worker.parallel_config.enable_eplb = True
-    assert "moves experts" in refusal()
+    layer.get_expert_weights = MethodType(RoutedExperts.get_expert_weights, layer)
+    before = read_weights(worker)
+    layer.weight.neg_()
+    assert read_weights(worker) == before
+    assert "moves experts" in obstacle()
 
 
 def test_data_parallel_engines_are_unreadable_only_with_experts(worker):
@@ -245,7 +273,9 @@ def test_an_error_becomes_the_cause(worker, monkeypatch):
         raise torch.OutOfMemoryError("full")
 
     monkeypatch.setattr(rank_weights, "digests_of", fail)
-    assert read_weights(worker) == Reading(unreadable="reading them failed with OutOfMemoryError('full')")
+    assert read_weights(worker) == Reading(
+        unreadable="reading them failed with OutOfMemoryError('full')", has_failed=True
+    )
 
 
 def test_a_reading_leaves_the_memory_resizable(worker, layer):
@@ -257,9 +287,9 @@ def test_a_reading_leaves_the_memory_resizable(worker, layer):
 def test_an_adapter_is_named_by_its_content(worker):
     for number, seed in ((1, 0), (2, 0), (3, 1)):
         worker.put_adapter(number, seed)
-    adapters = read_weights(worker).adapters
+    adapters = read_adapters(worker).adapters
     assert adapters[1] == adapters[2] != adapters[3]
-    assert read_weights(worker, only_adapters=True) == Reading(adapters=adapters, size=3 * 128)
+    assert read_adapters(worker, {3}) == Reading(adapters={3: adapters[3]}, size=128)
     weights = worker.model.lora_manager.held[1].loras["layers.0"]
     assert changed_by(worker, lambda: setattr(weights, "scaling", 2)) == ["adapters"]
 

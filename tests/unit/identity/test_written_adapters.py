@@ -8,6 +8,7 @@ import pytest
 
 from kvledger.faults import Faults
 from kvledger.identity.changes import Changes
+from kvledger.identity.rank_weights import AdapterDigests
 from kvledger.identity.ranks import Ranks
 from kvledger.scheduler.epochs import Epochs
 from tests.unit.identity import test_adapter_histories as histories
@@ -31,11 +32,17 @@ EVENTS = [
 
 class Readable(Ranks):
     are_readable = True
+    are_comparable = True
+    are_in_reach = False
     is_blind = False
 
-    def read_adapters(self):
-        held = self.manager.list_adapters()
-        return None if self.is_blind else {number: lora.path.hex() for number, lora in held.items()}
+    def are_serving(self):
+        return False
+
+    def read_adapters(self, numbers=None):
+        held = {number: lora.path.hex() for number, lora in self.manager.list_adapters().items()}
+        wanted = held.keys() & (held if numbers is None else numbers)
+        return None if self.is_blind else {number: AdapterDigests(held[number], held[number]) for number in wanted}
 
 
 class Engine(histories.Engine):
@@ -74,7 +81,15 @@ class Engine(histories.Engine):
         self.rank.remove_adapter(number)
 
     def write(self, content, number, _inplace):
-        self.drop(content, number, False)
+        self.probe()
+        self.replace(content, number)
+
+    def write_and_reset(self, content, number, _inplace):
+        self.replace(content, number)
+        self.changes.hint()
+
+    def replace(self, content, number):
+        self.rank.remove_adapter(number)
         if len(self.ranks.manager) == self.capacity:
             self.ranks.manager.remove_oldest_adapter()
         self.ranks.manager.add_adapter(SimpleNamespace(id=number, path=bytes([content])))
@@ -87,19 +102,23 @@ class Engine(histories.Engine):
             if salt := self.adapters.salt(lora):
                 assert all(salt in (used, used.hex().encode()) for used in self.cached[lora.lora_path]), "wrong KV"
                 self.by_digest += salt != weights
+        self.adapters.written.loaded(loras)
 
 
-def test_blocks_get_only_the_salt_of_the_adapter_that_computed_them(originals, folders, caplog):
+@pytest.mark.parametrize("place", ["server", "program"])
+def test_blocks_get_only_the_salt_of_the_adapter_that_computed_them(originals, folders, caplog, place):
+    events = EVENTS if place == "server" else [*EVENTS, *["write_and_reset"] * 4]
     caplog.set_level("ERROR", "kvledger.identity")
     by_digest = 0
     for seed in range(1000):
         chance = random.Random(seed)
         engine = Engine(chance.randint(1, 2), originals, folders)
+        engine.ranks.are_in_reach = place == "program"
         history = []
         try:
             for _ in range(12):
                 history.append(
-                    (chance.choice(EVENTS), chance.randrange(2), chance.randint(1, 2), chance.random() < 0.2)
+                    (chance.choice(events), chance.randrange(2), chance.randint(1, 2), chance.random() < 0.2)
                 )
                 if chance.random() < 0.2:
                     history[-1] = chance.choice([("step", 3), ("end", 1), ("rewrite", 0, chance.randrange(4))])
