@@ -58,7 +58,7 @@ class Trainer:
     def _steer(self, strength: str) -> None:
         """kvledger assumes that no invisible change comes with an update."""
         if not self.account.has_unread_update and not self._owes_weights:
-            self.seen["invisible changes"] += 1
+            self.seen["trainers: invisible changes"] += 1
             self._set_strength(int(strength))
 
     def _end_steering(self) -> None:
