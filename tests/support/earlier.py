@@ -43,6 +43,10 @@ def unpack(commit, folder):
     if archive.returncode:
         missing(f"this checkout does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    # Both releases must simulate the same model. Up to 0.7.0, its KV could be NaN, which today's saves refuse.
+    oracle = Path(folder, "conformance/kvledger_conformance/engine/oracle.py")
+    source = oracle.read_text(encoding="utf-8")
+    oracle.write_text(source.replace("(x >> 29)) & MASK", "(x >> 29)) & MASK & ~(1 << 30)"), encoding="utf-8")
 
 
 def run_with(commit, folder, *arguments):
