@@ -614,4 +614,4 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story = draw(with_training(setup, sizes, story))
     receipts = some_of({"receipt": (0.6, [True])})
     story = [dataclasses.replace(turn, options=turn.options | draw(receipts)) for turn in story]
-    return draw(with_nan(story)) if checks_nan(setup) and draw(chance(0.15)) else story
+    return draw(with_nan(story)) if checks_nan(setup) and draw(chance(0.3)) else story
