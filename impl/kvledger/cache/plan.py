@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: int, replicas: int) -> Group:
     """`context_ranks` divide the tokens of an attention block among them (decode-context parallelism)."""
     if group.state_mode not in (None, "align"):
-        remedy = 'must be "align": vLLM chooses it where enable_prefix_caching is on'
+        remedy = (
+            "vLLM keeps recurrent states at the ends of blocks only with prefix caching; pass --enable-prefix-caching"
+        )
         raise ConfigError(field="mamba_cache_mode", value=group.state_mode, remedy=remedy)
     return Group(
         index=index,
@@ -42,20 +44,47 @@ def _most_blocks(group: Group, extra_states: int, max_tokens: int, in_flight: in
     return -(-min(max_tokens, back + in_flight) // group.block_size) + 1
 
 
+def _check_without_local_cache(vllm_config: "VllmConfig") -> None:
+    """Refuse where vLLM would switch prefix caching off by itself. The configuration does not say who has switched it off."""
+    model = vllm_config.model_config
+    if model.pooler_config is not None and not model.is_prefix_caching_supported:
+        remedy = (
+            "this pooling needs the output of every token, but a hit skips tokens; serve this model without kvledger"
+        )
+    elif not vllm_config.scheduler_config.enable_chunked_prefill:
+        # A prefill after a hit is a later chunk. vLLM switches both features off where it cannot compute such a chunk.
+        remedy = (
+            "chunked prefill is off, too, so answers after a loaded prefix may be wrong. If you have switched both off, "
+            "switch one on. If vLLM has, as for MLA on CPUs or non-causal attention, serve this model without kvledger"
+        )
+    elif backends := _not_invariant_after_hits(vllm_config):
+        remedy = (
+            f"with {' and '.join(backends)}, a hit would change the answers of VLLM_BATCH_INVARIANT; "
+            "choose another --attention-backend"
+        )
+    else:
+        return
+    raise ConfigError(field="enable_prefix_caching", value=False, remedy=remedy)
+
+
+def _not_invariant_after_hits(vllm_config: "VllmConfig") -> list[str]:
+    """The attention backends for which vLLM switches prefix caching off. Only a rank knows the layers' backends."""
+    from vllm import envs
+
+    if not envs.VLLM_BATCH_INVARIANT:
+        return []
+    layers = vllm_config.compilation_config.static_forward_context.values()
+    backends = {layer.attn_backend.get_name() for layer in layers if hasattr(layer, "attn_backend")}
+    return sorted(backends & {"FLASHINFER", "TRITON_MLA"})
+
+
 def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> GroupPlan:
     """Check that the model and the parallel layout are supported.
 
     Raises:
-        ConfigError: prefix caching is off, a group that vLLM does not reuse by prefix, or none that is stored, or a parallel
-            mode that is not supported.
+        ConfigError: an engine that cannot compute after a loaded prefix, a group that vLLM does not reuse by prefix, or none
+            that is stored, or a parallel mode that is not supported.
     """
-    if not vllm_config.cache_config.enable_prefix_caching:
-        raise ConfigError(
-            field="enable_prefix_caching",
-            value=False,
-            remedy="a hit is a prefix that vLLM computes behind; switch it on. Where vLLM itself has switched it off, as for "
-            "MLA on CPUs, it cannot do that, and its answers would be wrong: serve this model without kvledger",
-        )
     theirs = cache_groups(kv_cache_config)
     numbered = [(i, g) for i, g in enumerate(theirs) if g.stored]
     if not numbered or not all(group.known for _, group in numbered):
@@ -65,6 +94,8 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
             remedy="kvledger stores KV cache groups that vLLM itself reuses by prefix "
             "(full attention, MLA, sliding windows, chunks, recurrent state); serve this model without it",
         )
+    if not vllm_config.cache_config.enable_prefix_caching:
+        _check_without_local_cache(vllm_config)
     parallel = vllm_config.parallel_config
     check_launcher(parallel)
     ahead = vllm_config.num_prefill_lookahead_tokens

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from vllm.config import ParallelConfig
+from vllm.config import ModelConfig, ParallelConfig, PoolerConfig
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
@@ -34,6 +34,9 @@ def make_plan(
     hash_block_size: int | None = None,
     transfer: bool = True,
     caching: bool = True,
+    chunked: bool = True,
+    pooling: str | None = None,
+    attention: str = "FLASH_ATTN",
     backend: str | None = None,
     hit_unit: int | None = None,
     **parallel: int,
@@ -43,9 +46,16 @@ def make_plan(
     cache = cache_of(*(replace(group, enable_kv_transfer=transfer) for group in groups), num_blocks=50)
     cache.hash_block_size = hash_block_size
     cache.cache_hit_alignment_tokens = hit_unit
+    pooler = pooling and PoolerConfig(seq_pooling_type=pooling)
+    supported = ModelConfig.is_prefix_caching_supported.fget(SimpleNamespace(attn_type="decoder", pooler_config=pooler))
+    layer = SimpleNamespace(attn_backend=SimpleNamespace(get_name=lambda: attention))
     config = SimpleNamespace(
         parallel_config=ParallelConfig(**parallel),
-        model_config=model_config(max_model_len=max_model_len),
+        model_config=model_config(
+            max_model_len=max_model_len, pooler_config=pooler, is_prefix_caching_supported=supported
+        ),
+        scheduler_config=SimpleNamespace(enable_chunked_prefill=chunked),
+        compilation_config=SimpleNamespace(static_forward_context={"layer0": layer, "experts": object()}),
         speculative_config=None,
         cache_config=SimpleNamespace(enable_prefix_caching=caching),
         max_in_flight_tokens=32,
@@ -204,7 +214,8 @@ def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
         ({"specs": [FULL, state(cached=False)]}, "mamba_cache_mode", "none"),
         ({"specs": [RSWA]}, "model", [RSWA.name]),
         ({"specs": [CHUNKED]}, "model", [CHUNKED.name]),
-        ({"caching": False}, "enable_prefix_caching", False),
+        ({"caching": False, "chunked": False}, "enable_prefix_caching", False),
+        ({"caching": False, "pooling": "MEAN"}, "enable_prefix_caching", False),
         ({"transfer": False}, "model", [FULL.name]),
         ({"backend": LAUNCHER, "tensor_parallel_size": 2}, "distributed_executor_backend", LAUNCHER),
         ({"hash_block_size": 5}, "hash_block_size", 5),
@@ -214,6 +225,18 @@ def test_a_block_is_named_by_its_last_hash(hash_block_size, per_block):
 def test_what_is_not_supported_is_refused_by_name(given, field, value):
     with refuses(field, value):
         make_plan(**given)
+
+
+@pytest.mark.parametrize("given", [{}, {"specs": [FULL, SLIDING]}, {"pooling": "LAST"}, {"attention": "FLASHINFER"}])
+def test_an_engine_without_prefix_caching_has_the_same_plan(given):
+    assert make_plan(caching=False, **given) == make_plan(**given)
+
+
+def test_batch_invariance_is_refused_only_where_vllm_gives_up_prefix_caching_for_it(monkeypatch):
+    monkeypatch.setenv("VLLM_BATCH_INVARIANT", "1")
+    assert make_plan(caching=False).groups
+    with refuses("enable_prefix_caching", False):
+        make_plan(caching=False, attention="TRITON_MLA")
 
 
 def test_layers_that_share_kv_are_stored_once_with_the_layer_that_owns_it():
