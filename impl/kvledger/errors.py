@@ -1,6 +1,15 @@
 """Every exception that kvledger raises on purpose. What may live here: exception classes, nothing else."""
 
-__all__ = ["ConfigError", "KvledgerError", "NotATraceError", "ProtocolError", "StoreError", "StuckCopyError"]
+__all__ = [
+    "ConfigError",
+    "KvledgerError",
+    "NotATraceError",
+    "ProtocolError",
+    "SetupError",
+    "StoreError",
+    "StuckCopyError",
+    "UnsupportedError",
+]
 
 
 class KvledgerError(Exception):
@@ -29,16 +38,28 @@ class ProtocolError(KvledgerError):
 class ConfigError(KvledgerError):
     """A setting cannot be used. Names the field, its value, where it came from and what to do."""
 
+    _SUBJECT = "kvledger setting"
+
     def __init__(self, field: str, value: object, remedy: str, source: str | None = None) -> None:
         self.field = field
         self.value = value
         self.remedy = remedy
         self.source = source
         origin = f" (from {source})" if source else ""
-        super().__init__(f"kvledger setting {field} = {value!r}{origin}: {remedy}")
+        super().__init__(f"{self._SUBJECT} {field} = {value!r}{origin}: {remedy}")
 
     def __reduce__(self) -> tuple[type["ConfigError"], tuple[object, ...]]:
         return type(self), (self.field, self.value, self.remedy, self.source)
+
+
+class SetupError(ConfigError):
+    """The field is none of kvledger's settings, but an option of vLLM, a variable, a release or a part of the model."""
+
+    _SUBJECT = "kvledger cannot work with"
+
+
+class UnsupportedError(SetupError):
+    """vLLM can serve with this set-up, but kvledger cannot store its KV. A starting engine then serves without the store."""
 
 
 class StoreError(KvledgerError):
