@@ -5,7 +5,7 @@ import threading
 import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from kvledger.keys import CHECKED, RETIRED, Form, KeySpace, mark, parse_key
 from kvledger.local_store.attachment import LocalStore
@@ -86,3 +86,10 @@ def called_by_multi_connector() -> bool:
 def may_load(*, consumer: bool, steps_in_flight: int) -> bool:
     """Whether a load would be safe without its fence."""
     return consumer or steps_in_flight == 1
+
+
+def facts_of_worker(worker: Any) -> dict[str, Any]:
+    """The `of_ranks` of an engine with default settings."""
+    from kvledger.identity.namespace import engine_facts  # it needs torch
+
+    return engine_facts(worker.vllm_config, Settings())

@@ -6,10 +6,11 @@ from kvledger.vllm_glue.interface import check_hooks, check_names
 # below or an AttributeError at the first request.
 check_names()
 
+import functools
 import logging
 import os
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, ClassVar
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
 
 import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
@@ -26,17 +27,18 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 from kvledger.assembly import Parts
 from kvledger.cache.layout_choice import wanted_layout
-from kvledger.errors import ProtocolError
+from kvledger.errors import ProtocolError, UnsupportedError
 from kvledger.identity.front_end import watch_front_end
 from kvledger.local_store.attachment import renew_linger
-from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, RankHandshake
+from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, NoPlan, RankHandshake
 from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.plugin import share_vllm_logging
+from kvledger.refusals import check_before_weights
 from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.settings.place import check_hosts, check_one_store, decide_in, is_decided_here, settings_here
-from kvledger.sides import Sides
+from kvledger.settings.place import check_hosts, decide_in, is_decided_here, settings_here
+from kvledger.sides import WITHOUT_STORE, Sides
 from kvledger.vllm_glue import compat, reach
 from kvledger.worker.side import RankSide, StepResults
 
@@ -61,12 +63,29 @@ _HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSourc
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
 
+Hook = TypeVar("Hook", bound=Callable[..., Any])
+
+
+def _without_store(result: object = None) -> Callable[[Hook], Hook]:
+    """In an engine that serves without the store, the hook does nothing and returns `result`."""
+
+    def decorate(hook: Hook) -> Hook:
+        @functools.wraps(hook)
+        def guarded(self: "MooncakeLedgerConnector", *args: Any, **kwargs: Any) -> Any:
+            return hook(self, *args, **kwargs) if self._sides.obstacle is None else result
+
+        return cast("Hook", guarded)
+
+    return decorate
+
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     """Keeps full KV blocks in a Mooncake store, under the protocol of `docs/internals/protocol.md`.
 
+    If kvledger cannot store a model's KV, the engine logs a warning and serves without the store.
+
     Raises:
-        ConfigError: a setting, model or parallel layout that cannot work, at start, naming field, value and remedy.
+        ConfigError: a setting that cannot work, or a set-up that would give wrong output. It names field, value and remedy.
         StoreError: the store cannot be reached at start.
     """
 
@@ -92,7 +111,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             ProtocolError: this is a rank's connector.
         """
         if self._sides.scheduler is None:
-            raise ProtocolError("scheduler-side hook called on a rank's connector, or after shutdown")
+            raise self._sides.obstacle or ProtocolError(
+                "scheduler-side hook called on a rank's connector, or after shutdown"
+            )
         return self._sides.scheduler
 
     @property
@@ -103,7 +124,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             ProtocolError: this is the scheduler's connector.
         """
         if self._sides.rank is None:
-            raise ProtocolError("rank-side hook called on the scheduler's connector, or after shutdown")
+            raise self._sides.obstacle or ProtocolError(
+                "rank-side hook called on the scheduler's connector, or after shutdown"
+            )
         return self._sides.rank
 
     # -- what kind of connector this is ------------------------------------
@@ -147,11 +170,23 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return True
 
     @classmethod
+    def check_engine(cls, vllm_config: "VllmConfig", own: "KVTransferConfig") -> None:
+        """No hook of vLLM: `plugin.py` calls this before the weights load. `own` is this connector's configuration."""
+        share_vllm_logging()
+        check_before_weights(vllm_config, own, settings_here(own.kv_connector_extra_config, os.environ))
+        model = vllm_config.model_config
+        if model.is_encoder_decoder and own is vllm_config.kv_transfer_config:
+            vllm_config.kv_transfer_config = (
+                None  # vLLM's scheduler would fail, even with a connector that does nothing
+            )
+            cause = "vLLM allows no KV connector with an encoder-decoder model"
+            logger.warning(WITHOUT_STORE, UnsupportedError("model", model.model, cause))
+
+    @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
         """No. With CUDA graphs vLLM asks this within seconds, in the process that starts the engine.
 
-        So a wrong setting is refused here, before weights are loaded, and the settings of all processes are decided here.
-        The local store waits for the engine from now on.
+        So the settings of all processes are decided here. The local store waits for the engine from now on.
         """
         share_vllm_logging()
         decide_in(extra_config, os.environ)
@@ -170,6 +205,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     # -- scheduler side ----------------------------------------------------
 
+    @_without_store()
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
         self._sides.bind_manager(self.scheduler_side, kv_cache_manager)
@@ -182,18 +218,23 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
                 has_one_stage=self._vllm_config.parallel_config.pipeline_parallel_size == 1,
             )
 
+    @_without_store()
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
         self.scheduler_side.blocks.bind(gpu_block_pool)
 
+    @_without_store()
     def on_new_request(self, request: "Request") -> None:
         self.scheduler_side.arrived(request)
 
+    @_without_store(result=False)
     def may_load_async(self, request: "Request") -> bool:
         return self.scheduler_side.may_load(request)
 
+    @_without_store(result=(0, False))
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         return self.scheduler_side.match(request, num_computed_tokens)
 
+    @_without_store()
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
         self.scheduler_side.admitted(request, num_external_tokens)
         reach.count_only_loaded_tokens(request)
@@ -205,10 +246,12 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             known = super().get_external_cache_hit_sources(request, num_external_tokens)
         return known
 
+    @_without_store(result=NoPlan())
     def build_connector_meta(self, scheduler_output: "SchedulerOutput") -> KVConnectorMetadata:
         side = self.scheduler_side
         return LedgerMetadata(side.build_step(scheduler_output), stats=side.meter.on)
 
+    @_without_store()
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
         self._sides.exporter.add(connector_output.kv_connector_stats)
         if not self._hears_of_steps:  # a program calls the hooks without vLLM's scheduler
@@ -229,6 +272,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
 
+    @_without_store(result=(False, None))
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
@@ -236,51 +280,58 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self.scheduler_side.finished(request)
         return False, receipt
 
+    @_without_store(result=False)
     def register_finished_partial_tail(
         self, request: "Request", block_ids: tuple[list[int], ...], partial_tail_offloads: list[tuple[int, int, int]]
     ) -> bool:
         self.scheduler_side.ended_within_block(request, partial_tail_offloads)
         return False
 
+    @_without_store()
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
-        ranks = [rank for rank in metadata.values() if isinstance(rank, RankHandshake)]
-        check_one_store(self._sides.joined, [rank.joined for rank in ranks])
-        for rank in ranks:
-            rank.check_namespace(self._sides.keys.agreement)
-            rank.check_replicas(self._sides.replicas)
+        """Under vLLM's engine, the scheduler has asked its ranks already. Other programs get an error here."""
+        self._sides.check_ranks([rank for rank in metadata.values() if isinstance(rank, RankHandshake)])
 
+    @_without_store(result=False)
     def has_pending_block_frees(self) -> bool:
         return self.scheduler_side.has_pending_block_frees()
 
     def has_pending_push_work(self) -> bool:
         return self._sides.scheduler is not None and self._sides.scheduler.has_open_jobs()
 
+    @_without_store(result=True)
     def reset_cache(self) -> bool | None:
         side = self.scheduler_side
         return side.reset(refused=not side.blocks.is_empty())
 
     def snapshot(self) -> dict[str, Any]:
-        """Figures of the scheduler side; plain values."""
+        """Figures of the scheduler side; plain values. An engine that serves without the store has only the cause."""
+        if self._sides.obstacle is not None:
+            return {"without_store": str(self._sides.obstacle)}
         return self.scheduler_side.snapshot()
 
     # -- rank side ---------------------------------------------------------
 
+    @_without_store()
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         self._sides.register(self.rank_side, kv_caches)
 
+    @_without_store()
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
-        sides = self._sides
-        return None if sides.is_child else RankHandshake(sides.joined, sides.keys.agreement, sides.replicas)
+        return None if self._sides.is_child else self._sides.handshake()
 
+    @_without_store()
     def on_kv_cache_ready(self) -> None:
         self.rank_side.check_memory()
 
+    @_without_store()
     def unregister_kv_caches(self) -> None:
         self.rank_side.unregister()
 
+    @_without_store()
     def restore_kv_caches(self) -> None:
         self.rank_side.restore()
 
@@ -291,6 +342,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             self.rank_side.meter.on = connector_metadata.stats
             self.rank_side.bind(connector_metadata.plan)
 
+    @_without_store()
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
         self.rank_side.start_loads()
 
@@ -300,11 +352,13 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: Any, **kwargs: Any) -> None:
         """Nothing: whole blocks are stored from `wait_for_save` on."""
 
+    @_without_store()
     def wait_for_save(self) -> None:
         # Up to 0.33 vLLM calls this from a `finally`, so also while an exception of the forward is on its way up.
         # An exception that was there before the forward belongs to a caller who runs the engine in an `except` block.
         self.rank_side.submit_stores(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
 
+    @_without_store(result=(None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """The rank hands out one result. vLLM asks for its parts through this hook and the next three, so these parts wait."""
         results = self.rank_side.collect()
@@ -366,6 +420,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> KVConnectorPromMetrics:
         return LedgerPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
+    @_without_store(result=())
     def take_events(self) -> Iterable["KVCacheEvent"]:
         events = self.scheduler_side.observer.events
         return events.take() if events is not None else ()

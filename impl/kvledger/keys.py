@@ -45,6 +45,9 @@ READS = {
 FORMATS = {f"kvl{number}": number for number in READS}
 """How a key begins."""
 
+WITH_SECRET = " with secret "
+"""Stands before each secret's fingerprint in `KeySpace.agreement`."""
+
 
 class Note(enum.IntEnum):
     """What a note says of a state (`scheduler/conversations/notes.py`). The number stands in the key in place of a group."""
@@ -203,7 +206,7 @@ class KeySpace:
     @property
     def agreement(self) -> str:
         """What the scheduler and the ranks of one engine must have in common."""
-        return " with secret ".join([self.namespace, *(secret.fingerprint for secret in self.secrets)])
+        return WITH_SECRET.join([self.namespace, *(secret.fingerprint for secret in self.secrets)])
 
     def copies_in(self, group: int) -> int:
         """How many shards have the same bytes in this group."""

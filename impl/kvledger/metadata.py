@@ -11,7 +11,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 
 from kvledger.cache.samples import Sample
-from kvledger.errors import ConfigError, ProtocolError
+from kvledger.errors import ConfigError, ProtocolError, UnsupportedError
+from kvledger.keys import WITH_SECRET
 from kvledger.protocol import Abandoned, Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.place import Joined
 
@@ -25,10 +26,19 @@ class RankHandshake(KVConnectorHandshakeMetadata):
     replicas: tuple[int, ...] = ()
     """For each stored cache group, how many ranks count as copies."""
 
+    def check_secrets(self, of_scheduler: str) -> None:
+        """Raise ConfigError if this rank would seal its objects with another secret than the scheduler's, or with none."""
+        own, theirs = (agreement.split(WITH_SECRET)[1:] for agreement in (self.namespace, of_scheduler))
+        if own != theirs:
+            remedy = (
+                f"the scheduler's secrets have the fingerprints {theirs}; give scheduler and ranks the same secrets"
+            )
+            raise ConfigError("secret_file", own, remedy, f"a rank on {self.joined.place.host}")
+
     def check_replicas(self, of_scheduler: tuple[int, ...]) -> None:
-        """Raise ConfigError if the scheduler would compare other ranks than those that share their objects."""
+        """Raise UnsupportedError if the scheduler would compare other ranks than those that share their objects."""
         if self.replicas != of_scheduler:
-            raise ConfigError(
+            raise UnsupportedError(
                 "store_copies_once",
                 True,
                 f"this rank counts {list(self.replicas)} ranks as copies in its cache groups, and the scheduler "
@@ -37,15 +47,20 @@ class RankHandshake(KVConnectorHandshakeMetadata):
             )
 
     def check_namespace(self, of_scheduler: str) -> None:
-        """Raise ConfigError if the scheduler would never find what this rank stores."""
+        """Raise UnsupportedError if the scheduler would never find what this rank stores."""
         if self.namespace != of_scheduler:
-            raise ConfigError(
+            raise UnsupportedError(
                 "namespace",
                 self.namespace,
-                f"the scheduler works in namespace {of_scheduler}; give scheduler and ranks the same model files, "
-                "settings, secret, releases and kind of hardware",
+                f"the scheduler works in namespace {of_scheduler}; give scheduler and ranks the same settings and "
+                "environment, and compare the facts in their logs",
                 f"a rank on {self.joined.place.host}",
             )
+
+
+@dataclass
+class NoPlan(KVConnectorMetadata):
+    """Scheduler → every rank, in an engine that serves without the store."""
 
 
 @dataclass

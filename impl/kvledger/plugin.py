@@ -1,6 +1,9 @@
 """`vllm.general_plugins` entry point: makes the connector known under its own name in every vLLM process."""
 
+import functools
 import logging
+import sys
+from typing import Any
 
 __all__ = ["NAME", "register"]
 
@@ -13,6 +16,49 @@ def register() -> None:
 
     if NAME not in KVConnectorFactory._registry:  # noqa: SLF001 - vLLM offers no other question
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
+    if "vllm.engine.arg_utils" in sys.modules:  # other processes start no engine, and need not import it
+        _check_each_engine()
+
+
+@functools.cache
+def _check_each_engine() -> None:
+    """Let the connector see vLLM's finished configuration, in the process that starts an engine.
+
+    vLLM has no hook for this, and builds connectors only after the weights have loaded. But `vllm serve` and `LLM` both load
+    plugins, and then call `create_engine_config`.
+    """
+    from vllm.engine.arg_utils import EngineArgs
+
+    create = EngineArgs.create_engine_config
+
+    @functools.wraps(create)
+    def create_and_check(*args: Any, **kwargs: Any) -> Any:
+        vllm_config = create(*args, **kwargs)
+        for connector, own in _own_connectors(vllm_config.kv_transfer_config):
+            connector.check_engine(vllm_config, own)
+        return vllm_config
+
+    EngineArgs.create_engine_config = create_and_check
+
+
+def _own_connectors(transfer: Any) -> list[tuple[Any, Any]]:
+    """Each class of kvledger in a transfer configuration, with its own part. A subclass may have any name and module."""
+    from vllm.config import KVTransferConfig
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+    if transfer is None or not transfer.is_kv_transfer_instance:
+        return []
+    if transfer.kv_connector == "MultiConnector":
+        children = transfer.kv_connector_extra_config.get("connectors", ())
+        return [found for child in children for found in _own_connectors(KVTransferConfig(**child))]
+    if transfer.kv_connector != NAME and not transfer.kv_connector_module_path:
+        return []
+    try:
+        connector = KVConnectorFactory.get_connector_class(transfer)
+    except ImportError:  # perhaps only the hosts of the ranks have this module
+        return []
+    is_own = any(base.__module__ == "kvledger.connector" for base in connector.__mro__)
+    return [(connector, transfer)] if is_own else []
 
 
 class _ToVllm(logging.Handler):

@@ -1,13 +1,18 @@
 """Starts and ends what a connector has in either process: settings, a store and keys.
 
-`scheduler/build.py` and `worker/build.py` build the two sides from them.
+`scheduler/build.py` and `worker/build.py` build the two sides from them. The ranks start first. The scheduler then asks them
+what they have found, and decides for the whole engine: which namespace it has, or that it serves without the store.
 """
 
 import dataclasses
+import itertools
 import logging
 import os
+import weakref
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import torch
 import vllm
@@ -21,17 +26,22 @@ from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.clock import running_time
 from kvledger.disk.place import folder_path
-from kvledger.identity.namespace import build_keys, facts_of_worker
-from kvledger.keys import KeySpace
+from kvledger.errors import UnsupportedError
+from kvledger.identity.agreement import agreed_facts
+from kvledger.identity.model import override_facts
+from kvledger.identity.namespace import build_keys, engine_facts
+from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
+from kvledger.metadata import RankHandshake
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
+from kvledger.refusals import check_hits_are_right, moves_nothing
 from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
-from kvledger.settings.place import HostId, Joined, settings_here
+from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.transfer_config import check_transfer_config
@@ -41,7 +51,7 @@ from kvledger.worker.selftest import batch_bytes, check_round_trip
 from kvledger.worker.side import RankSide
 
 if TYPE_CHECKING:
-    from vllm.config import KVTransferConfig, VllmConfig
+    from vllm.config import VllmConfig
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
@@ -51,13 +61,30 @@ INHERITS = (
     "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s, and may write its KV there. "
     "To use no files, set inherit_disk_dir to false. To keep the disk tier without this warning, name it in disk_dir"
 )
+WITHOUT_STORE = "%s. This engine serves without the store: it neither saves nor loads KV"
+RANK_CALL_LIMIT_S = 1800.0
+"""A rank that gets new keys joins the store again, and may have to allocate a large segment."""
+
+_OPEN: "weakref.WeakValueDictionary[tuple[object, ...], Sides]" = weakref.WeakValueDictionary()
+"""The connectors of this process, by `_address`."""
+
+
+def _address(vllm_config: "VllmConfig", number: int, *, is_scheduler: bool) -> tuple[object, ...]:
+    """A MultiConnector may have several children of kvledger. Each process builds them in the same order."""
+    return vllm_config.instance_id, "scheduler" if is_scheduler else vllm_config.parallel_config.rank, number
+
+
+def call_rank(worker: Any, number: int, method: str, *arguments: object) -> object:
+    """Runs in a rank. vLLM's handshake cannot do this: it comes too late, goes only one way, and MultiConnector swallows it."""
+    sides = _OPEN.get(_address(worker.vllm_config, number, is_scheduler=False))
+    return None if sides is None else getattr(sides, method)(*arguments)
 
 
 class Sides:
-    """What one connector holds: either `scheduler` or `rank`.
+    """What one connector holds: either `scheduler` or `rank`, or neither if there is an `obstacle`.
 
     Raises:
-        ConfigError: a setting, model or parallel layout that cannot work.
+        ConfigError: a setting that cannot work, or a set-up that would give wrong output.
         StoreError: the store cannot be reached.
     """
 
@@ -67,54 +94,146 @@ class Sides:
         self.scheduler: SchedulerSide | None = None
         self.rank: RankSide | None = None
         self.attachment: LocalStore | None = None
+        self.obstacle: UnsupportedError | None = None
+        """Why the engine serves without the store."""
         self._parts = parts
         self._vllm_config = vllm_config
         self._kv_cache_config = kv_cache_config
+        self._is_scheduler = is_scheduler
+        self._engine_core = reach.engine_core() if is_scheduler else None
+        self._facts: dict[str, Any] = {}
+        self._heads: Heads | None = None
+        self._kv_caches: dict[str, torch.Tensor] | None = None
         self._lines = StartLines(_server_id(vllm_config))
         with self._lines.once():
-            self._start(parts, vllm_config, kv_cache_config, is_scheduler=is_scheduler)
+            self._read_settings()
+            address_of = partial(_address, vllm_config, is_scheduler=is_scheduler)
+            self._number = next(number for number in itertools.count() if address_of(number) not in _OPEN)
+            self._address = address_of(self._number)
+            _OPEN[self._address] = self
+            try:
+                self._start()
+            except UnsupportedError as obstacle:
+                self.leave_store(obstacle)
+            except BaseException:
+                self.close()
+                raise
+            finally:
+                self._engine_core = None  # a cycle would keep the model in memory after the engine's end
 
-    def _start(
-        self, parts: Parts, vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", *, is_scheduler: bool
-    ) -> None:
+    def _read_settings(self) -> None:
         check_vllm(vllm.__version__)
-        transfer = vllm_config.kv_transfer_config
+        transfer = self._vllm_config.kv_transfer_config
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
-        idle = moves_nothing(settings, transfer)
-        self.settings = settings = without_unsafe_loads(settings, vllm_config)
-        make_plan = plan_nothing if idle else plan_groups
-        self._plan = make_plan(vllm_config, kv_cache_config)
+        self._moves_nothing = moves_nothing(settings, transfer)
+        self.settings = settings = without_unsafe_loads(settings, self._vllm_config)
         self.is_child = self._check_outer_config()
-        self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
-        if is_scheduler:
+        if self._is_scheduler:
             for line in settings.given():
                 logger.info("kvledger: %s", line)
             for line in secret_warnings(settings.secret_file):
                 logger.warning("kvledger: %s", line)
-        self.exporter = Exporter(vllm_config, settings)
-        try:
-            if settings.uses_local_store:  # no store address: the local store, started if nobody has yet
-                self.attachment = ensure_local_store(settings)
-                attached = settings.attached_to(self.attachment.master_address)
-                self.settings = dataclasses.replace(attached, start_without_store=False)
-                connect = rejoining(parts.connect_store, self.attachment, settings)
-                self._parts = dataclasses.replace(parts, connect_store=connect, local_store=self.attachment)
-            self.settings = with_disks(self.settings, self.attachment)
-            if is_scheduler and self.settings.disk_dir and not settings.disk_dir:
-                logger.warning(INHERITS, self.settings.disk_dir)
-            self.joined = Joined(self.settings.master_server_address, settings.uses_local_store, HostId.here())
-            check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
-            engine_core = reach.engine_core() if is_scheduler else None
-            self.keys = KeySpace(namespace="none") if idle else self._build_keys(kv_cache_config, engine_core)
-            if is_scheduler:
-                self._size_store(settings)
-                self._build_scheduler(engine_core)
-            else:
+        self.exporter = Exporter(self._vllm_config, settings)
+
+    def _start(self) -> None:
+        """Most obstacles show before the store is needed, so such an engine starts no local store."""
+        vllm_config, given = self._vllm_config, self.settings
+        check_store_is_here(vllm_config.kv_transfer_config.kv_connector_extra_config, given)
+        if self._moves_nothing:
+            self._plan = plan_nothing(vllm_config, self._kv_cache_config)
+        else:
+            check_hits_are_right(vllm_config)
+            self._plan = plan_groups(vllm_config, self._kv_cache_config)
+        self._facts = self._find_facts()
+        self._self_test_bytes = batch_bytes(given, self._plan.num_ranks)
+        self._attach(given)
+        check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
+        if not self._moves_nothing:
+            plan = self._plan if self.settings.store_copies_once else self._plan.with_replicas(1)
+            self._plan, self._heads = share_heads(plan, vllm_config, self._kv_cache_config, self.settings)
+        self.keys = self._build_keys()
+        if self._is_scheduler:
+            self.check_ranks(self._ask_ranks("adopt", self._facts))
+            self._size_store(given)
+            self._build_scheduler(self._engine_core)
+        else:
+            self._build_rank()
+
+    def _find_facts(self) -> dict[str, Any]:
+        """A scheduler without vLLM's engine cannot ask its ranks. It then reads its own configuration, as a rank does."""
+        by_rank = self._ask_ranks("report")
+        if self._moves_nothing:
+            return {}
+        if not by_rank or not all(by_rank):  # a rank without facts has other settings, as `check_ranks` will find
+            return engine_facts(self._vllm_config, self.settings)
+        model = self._vllm_config.model_config
+        return agreed_facts(by_rank, {} if callable(model.hf_overrides) else override_facts(model, self.settings))
+
+    def _attach(self, given: Settings) -> None:
+        if given.uses_local_store:  # no store address: the local store, started if nobody has yet
+            self.attachment = ensure_local_store(given)
+            attached = given.attached_to(self.attachment.master_address)
+            self.settings = dataclasses.replace(attached, start_without_store=False)
+            connect = rejoining(self._parts.connect_store, self.attachment, given)
+            self._parts = dataclasses.replace(self._parts, connect_store=connect, local_store=self.attachment)
+        self.settings = with_disks(self.settings, self.attachment)
+        if self._is_scheduler and self.settings.disk_dir and not given.disk_dir:
+            logger.warning(INHERITS, self.settings.disk_dir)
+        self.joined = Joined(self.settings.master_server_address, given.uses_local_store, HostId.here())
+
+    # -- the scheduler and its ranks ---------------------------------------
+
+    def _ask_ranks(self, method: str, *arguments: object) -> list[Any]:
+        """What this method returns in each rank. Empty in a rank, and without vLLM's engine. Raises a rank's obstacle."""
+        if self._engine_core is None:
+            return []
+        answers = reach.ask_ranks(self._engine_core, call_rank, (self._number, method, *arguments), RANK_CALL_LIMIT_S)
+        for answer in answers:
+            if isinstance(answer, UnsupportedError):
+                raise answer
+        return [answer for answer in answers if answer is not None]
+
+    def report(self) -> dict[str, Any] | UnsupportedError:
+        """In a rank: its `engine_facts`."""
+        return self.obstacle or self._facts
+
+    def adopt(self, facts: dict[str, Any]) -> RankHandshake | UnsupportedError:
+        """In a rank: use the facts of the whole engine. A rank's threads and checksums have its keys, so it starts anew."""
+        if self.rank is not None and self._facts and facts and fingerprint(facts) != fingerprint(self._facts):
+            self._facts = facts
+            self.rank.close()
+            with self._lines.once():
+                self.keys = self._build_keys()
                 self._build_rank()
-        except BaseException:
-            self.close()
-            raise
+            if self._kv_caches is not None:
+                with torch.inference_mode():  # vLLM may have allocated the cache in this mode
+                    self.register(self.rank, self._kv_caches)
+        return self.obstacle or self.handshake()
+
+    def handshake(self) -> RankHandshake:
+        return RankHandshake(self.joined, self.keys.agreement, self.replicas)
+
+    def check_ranks(self, ranks: Sequence[RankHandshake]) -> None:
+        """In the scheduler. Wrong settings come first, because they also give another namespace."""
+        for rank in ranks:
+            rank.check_secrets(self.keys.agreement)
+        check_one_store(self.joined, [rank.joined for rank in ranks])
+        for rank in ranks:
+            rank.check_namespace(self.keys.agreement)
+            rank.check_replicas(self.replicas)
+
+    def leave_store(self, obstacle: UnsupportedError) -> None:
+        """Serve without the store. The scheduler tells its ranks, and writes the one warning."""
+        # The traceback's frames would keep the engine alive.
+        self.obstacle = UnsupportedError(obstacle.field, obstacle.value, obstacle.remedy, obstacle.source)
+        self._close_store()
+        self.rank = self.scheduler = None
+        if self._is_scheduler:
+            self._ask_ranks("leave_store", self.obstacle)
+            logger.warning(WITHOUT_STORE, self.obstacle)
+
+    # -- the parts ---------------------------------------------------------
 
     def _check_outer_config(self) -> bool:
         """Whether this is a rank's child of MultiConnector. vLLM's scheduler then reads the outer configuration.
@@ -129,18 +248,16 @@ class Sides:
             logger.warning("kvledger: %s", warning)
         return True
 
-    def _build_keys(self, kv_cache_config: "KVCacheConfig", engine_core: object) -> KeySpace:
-        if not self.settings.store_copies_once:
-            self._plan = self._plan.with_replicas(1)
-        self._plan, heads = share_heads(self._plan, self._vllm_config, kv_cache_config, self.settings)
-        of_ranks = None if engine_core is None else reach.ask_first_rank(engine_core, facts_of_worker)
+    def _build_keys(self) -> KeySpace:
+        if self._moves_nothing:
+            return KeySpace(namespace="none")
         return build_keys(
             self._vllm_config,
-            kv_cache_config,
+            self._kv_cache_config,
             self._plan,
             self.settings,
-            heads,
-            of_ranks=of_ranks,
+            self._heads,
+            of_ranks=self._facts,
             secrets=self._secrets,
         )
 
@@ -192,6 +309,7 @@ class Sides:
             self.exporter.start(side.observer.faults)
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
+        self._kv_caches = kv_caches
         try:
             if self._plan.groups:
                 ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
@@ -202,6 +320,8 @@ class Sides:
                 # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
                 if self._parts.self_tests and side.threads is not None and side.reaches_store():
                     check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)
+        except UnsupportedError as obstacle:
+            self.leave_store(obstacle)
         except BaseException:
             self.close()
             raise
@@ -209,6 +329,12 @@ class Sides:
     def close(self) -> None:
         """End threads and clients, within a time limit. Safe on a half-built object, and when called twice."""
         self._lines.close()
+        self._close_store()
+        if _OPEN.get(self._address) is self:
+            del _OPEN[self._address]
+
+    def _close_store(self) -> None:
+        self._kv_caches = None
         self.exporter.close()
         if self.rank is not None:
             self.rank.close()
@@ -241,8 +367,3 @@ def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
         # A running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice.
         return dataclasses.replace(settings, found_disks=True, disk_dir=None)
     return dataclasses.replace(settings, disk_dir=info.disk, inherited_disk_size=info.disk_bytes or None)
-
-
-def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:
-    """Whether the engine only gives memory to the store: a consumer that neither looks for prefixes nor writes back."""
-    return config.kv_role == "kv_consumer" and not settings.enable_lookup and not settings.save_decode_cache

@@ -179,7 +179,7 @@ class TestRefusals:
         # The namespace of MLA is the same with and without a secret, so only the secrets differ.
         engine = start(*of_scheduler, connector=RanksDiffer, latent=True)
         handshakes = {(0, 0): engine.ranks[0].connector.get_handshake_metadata()}
-        with pytest.raises(ConfigError, match=r"give scheduler and ranks the same .*secret"):
+        with pytest.raises(ConfigError, match="give scheduler and ranks the same secrets"):
             engine.connector.set_xfer_handshake_metadata_pp_aware(handshakes)
         with pytest.raises(ConfigError, match=r"secrets.*make them equal"):  # MultiConnector passes no handshake on
             serve_all(engine)

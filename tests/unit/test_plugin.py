@@ -89,8 +89,7 @@ def test_an_engine_that_only_gives_memory_starts_whatever_its_model_caches():
             return Ranked(config, KVConnectorRole.WORKER, cache_of(layer.group()))
 
     build("kv_consumer").register_kv_caches({"layer0": torch.zeros(15, 4, 8)})
-    with refuses("model", [layer.name]):
-        build("kv_producer")
+    assert layer.name in build("kv_producer").snapshot()["without_store"]
 
 
 def test_vllm_is_asked_for_heads_in_one_piece_where_direct_transfers_must_share_them():

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import torch
 
-from kvledger.errors import ConfigError
+from kvledger.errors import SetupError
 
 SOURCE, TARGET = 1, 2
 """Blocks for the trial; 0 is vLLM's null block."""
@@ -20,7 +20,7 @@ def check_copies(kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> None
     """Copy one block as vLLM would, and look at all of it. The two blocks are zero afterwards.
 
     Raises:
-        ConfigError: some bytes of a layer were left out.
+        SetupError: some bytes of a layer were left out.
     """
     from vllm.v1.worker.utils import copy_kv_cache_blocks_inplace
 
@@ -34,7 +34,7 @@ def check_copies(kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> None
     for block in blocks.values():
         block[SOURCE] = block[TARGET] = 0
     if incomplete:
-        raise ConfigError(
+        raise SetupError(
             field="prefix_match_unit",
             value="shorter than a block",
             remedy=f"this vLLM goes on from an incomplete copy where a hit ends within a block (vLLM #55112; {incomplete[0]!r}), "

@@ -8,7 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 from kvledger.keys import Heads
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import CacheGroup, cache_groups
@@ -49,13 +49,13 @@ def check_kernel_blocks(
     """vLLM splits blocks after the keys are fixed. So a rank compares its tensors with what the namespace says.
 
     Raises:
-        ConfigError: vLLM has split a block in a way that its specs did not announce.
+        UnsupportedError: vLLM has split a block in a way that its specs did not announce.
     """
     for group in groups.values():
         for name in sorted(kv_caches.keys() & group.layer_names):
             pieces = len(kv_caches[name]) // num_blocks
             if pieces > 1 and group.heads > 1 and group.block_size != pieces * _named_tokens(group):
-                raise ConfigError(
+                raise UnsupportedError(
                     field=f"kv_caches[{name!r}]",
                     value=f"kernel blocks of {group.block_size // pieces} tokens",
                     remedy=f"vLLM's specs announce {_named_tokens(group)} tokens, so an engine with another order of "

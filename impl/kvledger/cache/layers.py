@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 
 if TYPE_CHECKING:
     import torch
@@ -24,7 +24,7 @@ def stored_layers(
     is stored with it.
 
     Raises:
-        ConfigError: a layer outside the groups has a cache of its own.
+        UnsupportedError: a layer outside the groups has a cache of its own.
     """
     stored = {g.index: {name: kv_caches[name] for name in g.layer_names if name in kv_caches} for g in plan.groups}
     names = {name for layers in stored.values() for name in layers}
@@ -35,11 +35,10 @@ def stored_layers(
         if name not in names | plan.other_layers and (tensor.data_ptr(), tensor.stride()) not in places
     ]
     if others:
-        raise ConfigError(
+        raise UnsupportedError(
             field="kv_caches",
             value=sorted(others)[:4],
-            remedy="layers with a cache of their own outside the KV cache groups are not supported; serve this model "
-            "without kvledger",
+            remedy="layers with a cache of their own outside the KV cache groups are not supported",
         )
     return {index: layers or {"none": _place_holder(plan, kv_caches, heads)} for index, layers in stored.items()}
 

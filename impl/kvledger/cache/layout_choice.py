@@ -27,12 +27,12 @@ def wanted_layout(settings: Settings) -> str | None:
     return "LBHNC" if settings.share_tp == "on" and settings.objects_by_layer else None
 
 
-def layout_in_namespace(vllm_config: "VllmConfig", layout: str) -> str:
-    """The name of the layout in the namespace. Stored keys depend on this rule.
+def renamed_layouts(vllm_config: "VllmConfig") -> dict[str, str]:
+    """The layouts that have another name in the namespace. Stored keys depend on this rule.
 
     If a backend or another connector has put blocks first, and that changes no object, the name is that of layers first.
     """
-    return _LAYERS_FIRST.get(layout, layout) if _may_put_blocks_first(vllm_config) else layout
+    return _LAYERS_FIRST if _may_put_blocks_first(vllm_config) else {}
 
 
 def _may_put_blocks_first(vllm_config: "VllmConfig") -> bool:

@@ -1,4 +1,4 @@
-"""Reads vLLM's configuration into a `GroupPlan`. An engine that kvledger cannot serve correctly is refused at start."""
+"""Reads vLLM's configuration into a `GroupPlan`. An engine that has no such plan serves without the store."""
 
 from typing import TYPE_CHECKING
 
@@ -6,7 +6,7 @@ from kvledger.cache.drafts import drafting_groups, hashes_what_drafts_read
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.ranks import check_launcher, num_ranks
 from kvledger.cache.replicas import replicas_of_all, replicas_of_group
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 from kvledger.vllm_glue.compat import CacheGroup, block_bytes, cache_groups, hashed_ahead
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def _group(index: int, group: CacheGroup, *, reads_ahead: bool, context_ranks: i
         remedy = (
             "vLLM keeps recurrent states at the ends of blocks only with prefix caching; pass --enable-prefix-caching"
         )
-        raise ConfigError(field="mamba_cache_mode", value=group.state_mode, remedy=remedy)
+        raise UnsupportedError(field="mamba_cache_mode", value=group.state_mode, remedy=remedy)
     return Group(
         index=index,
         block_size=group.block_size * (context_ranks if group.dcp_sharded else 1),
@@ -45,17 +45,15 @@ def _most_blocks(group: Group, extra_states: int, max_tokens: int, in_flight: in
 
 
 def _check_without_local_cache(vllm_config: "VllmConfig") -> None:
-    """Refuse where vLLM would switch prefix caching off by itself. The configuration does not say who has switched it off."""
+    """No hit is safe where vLLM would switch prefix caching off by itself. The configuration does not say who has done so."""
     model = vllm_config.model_config
     if model.pooler_config is not None and not model.is_prefix_caching_supported:
-        remedy = (
-            "this pooling needs the output of every token, but a hit skips tokens; serve this model without kvledger"
-        )
+        remedy = "this pooling needs the output of every token, but a hit skips tokens"
     elif not vllm_config.scheduler_config.enable_chunked_prefill:
         # A prefill after a hit is a later chunk. vLLM switches both features off where it cannot compute such a chunk.
         remedy = (
             "chunked prefill is off, too, so answers after a loaded prefix may be wrong. If you have switched both off, "
-            "switch one on. If vLLM has, as for MLA on CPUs or non-causal attention, serve this model without kvledger"
+            "switch one on. vLLM itself switches both off for some models, such as those with non-causal attention"
         )
     elif backends := _not_invariant_after_hits(vllm_config):
         remedy = (
@@ -64,7 +62,7 @@ def _check_without_local_cache(vllm_config: "VllmConfig") -> None:
         )
     else:
         return
-    raise ConfigError(field="enable_prefix_caching", value=False, remedy=remedy)
+    raise UnsupportedError(field="enable_prefix_caching", value=False, remedy=remedy)
 
 
 def _not_invariant_after_hits(vllm_config: "VllmConfig") -> list[str]:
@@ -82,17 +80,17 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
     """Check that the model and the parallel layout are supported.
 
     Raises:
-        ConfigError: an engine that cannot compute after a loaded prefix, a group that vLLM does not reuse by prefix, or none
+        UnsupportedError: an engine that cannot compute after a loaded prefix, a group that vLLM does not reuse by prefix, or none
             that is stored, or a parallel mode that is not supported.
     """
     theirs = cache_groups(kv_cache_config)
     numbered = [(i, g) for i, g in enumerate(theirs) if g.stored]
     if not numbered or not all(group.known for _, group in numbered):
-        raise ConfigError(
+        raise UnsupportedError(
             field="model",
             value=[group.kind for group in theirs],
             remedy="kvledger stores KV cache groups that vLLM itself reuses by prefix "
-            "(full attention, MLA, sliding windows, chunks, recurrent state); serve this model without it",
+            "(full attention, MLA, sliding windows, chunks, recurrent state), and this model has others, or none",
         )
     if not vllm_config.cache_config.enable_prefix_caching:
         _check_without_local_cache(vllm_config)
@@ -113,15 +111,15 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         for index, group in numbered
     )
     if all(group.chunk is not None or group.only_last_window for group in groups):
-        raise ConfigError(
+        raise UnsupportedError(
             field="model",
             value=[group.kind for _, group in numbered],
-            remedy="a hit that ends with a chunk would need no block at all; serve this model without kvledger",
+            remedy="a hit that ends with a chunk would need no block at all",
         )
     hash_block_size = kv_cache_config.hash_block_size or groups[0].block_size
     for group in groups:
         if group.block_size % hash_block_size:
-            raise ConfigError(
+            raise UnsupportedError(
                 field="hash_block_size",
                 value=hash_block_size,
                 remedy=f"must divide the block size ({group.block_size})",

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 
 if TYPE_CHECKING:
     from vllm.config import ParallelConfig
@@ -39,10 +39,10 @@ def replicas(parallel: "ParallelConfig", tensor_replicas: int) -> int:
 def check_launcher(parallel: "ParallelConfig") -> None:
     """
     Raises:
-        ConfigError: ranks that do not hear of each other's transfers.
+        UnsupportedError: ranks that do not hear of each other's transfers.
     """
     if parallel.distributed_executor_backend == "external_launcher" and num_ranks(parallel) > 1:
-        raise ConfigError(
+        raise UnsupportedError(
             field="distributed_executor_backend",
             value="external_launcher",
             remedy="each rank would schedule by itself, and a load that is slower on one makes them differ; use mp or ray, or "

@@ -1,8 +1,7 @@
 """Which model: the facts of its weights and configuration that decide KV, from vLLM's settings and the files behind them.
 
-vLLM's `hf_config` itself is no fact: model classes change it when they are built (DeepSeek's rope type, MiniMax' length,
-…), so a rank would see another one than the scheduler. What it is made of is: the file, the overrides, and the
-releases of vLLM and Transformers that fill in the rest.
+vLLM's `hf_config` itself is no fact, because model classes change it when they are built (DeepSeek's rope type, MiniMax'
+length, …). Its sources are: the file, the overrides, and the releases of vLLM and Transformers that fill in the rest.
 """
 
 import hashlib
@@ -13,7 +12,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 from kvledger.identity.weights import FILE_FORMATS, served_files, weights_digest
 from kvledger.settings.config import Settings
 
@@ -43,17 +42,17 @@ def model_facts(model: "ModelConfig", load: "LoadConfig", settings: Settings) ->
     """The facts of one model: the served one, or a draft.
 
     Raises:
-        ConfigError: weights or overrides that nothing identifies, and no `weights_version` that says it by hand; or a file
+        UnsupportedError: weights or overrides that nothing identifies, and no `weights_version` that says it by hand; or a file
             that cannot be read.
     """
     try:
         of_files = {"weights": _weights(model, load, settings), "config": config_facts(model, load)}
     except OSError as error:
         remedy = f"kvledger reads the model's files to identify it, and cannot ({error}); make the file readable, or move it away"
-        raise ConfigError("model", model.model, remedy) from error
+        raise UnsupportedError("model", model.model, remedy) from error
     return {
         **of_files,
-        "overrides": _overrides(model, settings),
+        "overrides": override_facts(model, settings),
         "architecture": model.architecture,
         "classes": model.model_class_overrides or {},
         "releases": {name: _release(name) for name in ("vllm", "transformers")},
@@ -106,7 +105,7 @@ def _weights(model: "ModelConfig", load: "LoadConfig", settings: Settings) -> di
     if load_format == "dummy":
         return {**facts, "dummy": True}
     if load_format == "model_share" and not settings.weights_version:
-        raise ConfigError(
+        raise UnsupportedError(
             field="weights_version",
             value=None,
             remedy="this engine copies its weights from a running engine (load_format model_share), and they may differ "
@@ -122,7 +121,7 @@ def _weights(model: "ModelConfig", load: "LoadConfig", settings: Settings) -> di
     else:
         facts |= _of_hub(model, load, full) or _of_path(path, load_format, full)
     if "content" not in facts and "commit" not in facts and not settings.weights_version:
-        raise ConfigError(
+        raise UnsupportedError(
             field="weights_version",
             value=None,
             remedy=f"nothing identifies the weights of {remote or model.model!r} (load_format {load_format}): no weight "
@@ -199,17 +198,19 @@ def _stable(config: dict[str, Any]) -> dict[str, Any]:
     return {k: v for k, v in config.items() if k not in _VOLATILE}
 
 
-def _overrides(model: "ModelConfig", settings: Settings) -> dict[str, Any]:
+def override_facts(model: "ModelConfig", settings: Settings) -> dict[str, Any]:
     """`hf_overrides`, without those that say what a local config.json says anyway.
 
+    vLLM puts an override's own dictionary into the model's configuration, so a rank also sees the constructors' edits here.
+
     Raises:
-        ConfigError: a function, which only `weights_version` can name.
+        UnsupportedError: a function, which only `weights_version` can name.
     """
     overrides = model.hf_overrides
     if callable(overrides):
         if model.runner == "draft" or settings.weights_version:
             return {"function": getattr(overrides, "__qualname__", "")}
-        raise ConfigError(
+        raise UnsupportedError(
             field="hf_overrides",
             value=getattr(overrides, "__qualname__", repr(overrides)),
             remedy="what a function changes cannot be seen from outside; give a dict, or set weights_version to a name "

@@ -1,8 +1,9 @@
 """The namespace fingerprint: everything that decides what the bytes under a key mean.
 
-Scheduler and ranks compute it from their own configuration and files, and then compare it. The scheduler takes from a rank
-only the facts that vLLM rewrites there, or that its GPU decides (`facts_of_worker`). Two engines with any difference in it
-never see each other's objects. `docs/reference/sharing.md` says which fact stands for what.
+Only the ranks read the model's files and configuration (`engine_facts`), because a build may edit any part of that
+configuration. The scheduler takes these facts from them. Each process adds the shape of the cache by itself, and the scheduler
+compares the results. Two engines with any difference in the fingerprint never see each other's objects.
+`docs/reference/sharing.md` says which fact stands for what.
 """
 
 import copy
@@ -16,10 +17,10 @@ import torch
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.kernel_blocks import kernel_block_facts, ordered_groups
-from kvledger.cache.layout_choice import layout_in_namespace
+from kvledger.cache.layout_choice import renamed_layouts
 from kvledger.identity import hash_seed
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
-from kvledger.identity.model import config_facts, model_facts
+from kvledger.identity.model import model_facts
 from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
@@ -35,6 +36,8 @@ _OF_ONE_RANK = ("num_kv_heads", "page_size_padded")
 """Fields of a spec that the tensor parallel size decides."""
 _OF_ONE_STAGE = ("num_kv_heads", "page_size_padded", "head_size", "head_size_v")
 """Fields that may differ between the first layers of two stages. The model's configuration is among the facts, too."""
+_OF_ONE_LAUNCH = ("peer_group_store", "peer_group_thp_dir")
+"""Paths in `engram_config`, which vLLM wants to be new at each launch. Its other fields stay facts, for stored keys have them."""
 
 
 def _cache(
@@ -42,32 +45,22 @@ def _cache(
     kv_cache_config: "KVCacheConfig",
     plan: GroupPlan,
     heads: Heads | None,
-    formats: dict[str, Any],
+    of_engine: dict[str, Any],
 ) -> dict[str, Any]:
     """How the cache stores numbers: the resolved spec and layout, and the formats of its pages."""
     specs = [cache_groups(kv_cache_config)[group.index].facts for group in plan.groups]
     stages = vllm_config.parallel_config.pipeline_parallel_size
     left_out = _OF_ONE_STAGE if stages > 1 else _OF_ONE_RANK if heads is not None else ()
     specs = [{name: value for name, value in spec.items() if name not in left_out} for spec in specs]
+    formats, layout = of_engine["formats"], str(kv_cache_config.kv_cache_layout)
     return {
         "specs": specs,
-        "layout": layout_in_namespace(vllm_config, str(kv_cache_config.kv_cache_layout)),
-        "skipped_layers": sorted(map(str, vllm_config.cache_config.kv_cache_dtype_skip_layers)),
+        "layout": of_engine["renamed_layouts"].get(layout, layout),
+        "skipped_layers": of_engine["skipped_layers"],
         "runtime_scales": False,  # no supported vLLM has them; without this fact every namespace would change
         **formats,
         "fp8": formats["fp8"] or fp8_of_other_caches(kv_cache_config),
     }
-
-
-def facts_of_worker(worker: Any) -> dict[str, Any]:
-    """Runs in a rank: the parts of the facts that vLLM may rewrite while it builds the model (contract G27).
-
-    A checkpoint or an attention backend may choose the cache's type, and the GPU its format. Model classes edit the parsed
-    configuration, which counts where no file and no commit stands for it.
-    """
-    config = worker.vllm_config
-    parsed = config_facts(config.model_config, config.load_config).get("file")
-    return {"cache": page_formats(config), "config": {"file": parsed} if parsed else {}}
 
 
 def _has_weights_of_peers() -> bool:
@@ -151,11 +144,43 @@ def _adapters(vllm_config: "VllmConfig") -> dict[str, Any]:
     return {name: str(value) for name, value in values.items() if value not in (defaults[name], "auto")}
 
 
+def _text_of(section: Any) -> str:
+    """The text of a part of the configuration, without what changes at each launch."""
+    if str(section) == object.__repr__(section):  # a plugin's `additional_config`, whose text is only its address
+        return f"{type(section).__qualname__} {section.compute_hash()}"
+    paths = [name for name in _OF_ONE_LAUNCH if getattr(section, name, None)]
+    if paths:
+        section = copy.copy(section)
+        vars(section).update(dict.fromkeys(paths))
+    return str(section)
+
+
 def _others(vllm_config: "VllmConfig") -> dict[str, str]:
     """Parts of vLLM that change a forward pass where they are on, and what platform plugins are told."""
     names = ("engram_config", "diffusion_config", "additional_config")
-    facts = {name: str(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(vllm_config)
+    facts = {name: _text_of(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(
+        vllm_config
+    )
     return facts | ({"weights_of_peers": vllm_config.instance_id} if _has_weights_of_peers() else {})
+
+
+def engine_facts(vllm_config: "VllmConfig", settings: Settings) -> dict[str, Any]:
+    """The facts that a rank finds in its configuration, its files and its device, after it has built the model (contract G27).
+
+    Raises:
+        UnsupportedError: see `model_facts`.
+    """
+    return model_facts(vllm_config.model_config, _load_config(vllm_config), settings) | {
+        "cache": {
+            "formats": page_formats(vllm_config),
+            "renamed_layouts": renamed_layouts(vllm_config),
+            "skipped_layers": sorted(map(str, vllm_config.cache_config.kv_cache_dtype_skip_layers)),
+        },
+        "machine": _machine(vllm_config),
+        "draft": _draft(vllm_config.speculative_config, vllm_config, settings),
+        "adapters": _adapters(vllm_config),
+        "others": _others(vllm_config),
+    }
 
 
 def namespace_facts(
@@ -167,27 +192,20 @@ def namespace_facts(
     *,
     of_ranks: dict[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """The facts behind the fingerprint, by name. `of_ranks`: in the scheduler, what `facts_of_worker` has returned.
+    """The facts behind the fingerprint, by name. `of_ranks` has the `engine_facts`, or else this process finds them.
 
     Raises:
-        ConfigError: see `model_facts`.
+        UnsupportedError: see `model_facts`.
     """
-    of_model = model_facts(vllm_config.model_config, _load_config(vllm_config), settings)
-    if of_ranks:
-        of_model["config"] |= of_ranks["config"]
-    formats = of_ranks["cache"] if of_ranks else page_formats(vllm_config)
+    of_engine = of_ranks or engine_facts(vllm_config, settings)
     kernel_blocks = kernel_block_facts(ordered_groups(kv_cache_config, heads, settings))
     return (
-        of_model
+        of_engine
         | {
-            "cache": _cache(vllm_config, kv_cache_config, plan, heads, formats) | kernel_blocks,
+            "cache": _cache(vllm_config, kv_cache_config, plan, heads, of_engine["cache"]) | kernel_blocks,
             "layers": _layers(vllm_config, plan),
             "blocks": [plan.hash_block_size, str(vllm_config.cache_config.prefix_caching_hash_algo)],
             "tp": _tensor_parallel(vllm_config) if heads is None else _heads(heads, settings),
-            "machine": _machine(vllm_config),
-            "draft": _draft(vllm_config.speculative_config, vllm_config, settings),
-            "adapters": _adapters(vllm_config),
-            "others": _others(vllm_config),
         }
         | ({"integrity": "crc32c"} if settings.integrity == "crc32c" else {})
         | ({} if settings.store_copies_once else {"copies": "none"})
@@ -206,7 +224,7 @@ def build_keys(
 ) -> KeySpace:
     """The key space of this engine. Logs a digest per fact, so that engines that should share can be compared.
 
-    `of_ranks`: in the scheduler, what `facts_of_worker` has returned.
+    See `namespace_facts` for `of_ranks`.
     """
     facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads, of_ranks=of_ranks)
     namespace = fingerprint(facts)

@@ -44,8 +44,8 @@ _HARMLESS_BY_REASON = {
         has_incomplete_weight_update list_loras pin_lora profile save_sharded_state save_tensorized_model
         sleep_mode_backend supports_draft_weight_updates vocab_size""",
     "a function that only reads": """
-        kvledger.identity.namespace.facts_of_worker kvledger.identity.ranks.answer
-        vllm.v1.executor.cuda_checkpoint_executor._validate_nccl_checkpoint""",
+        kvledger.identity.ranks.answer vllm.v1.executor.cuda_checkpoint_executor._validate_nccl_checkpoint""",
+    "the start of another connector of kvledger in this engine": "kvledger.sides.call_rank",
 }
 HARMLESS_CALLS = frozenset(" ".join(_HARMLESS_BY_REASON.values()).split())
 

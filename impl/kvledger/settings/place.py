@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvledger.errors import ConfigError
+from kvledger.errors import ConfigError, UnsupportedError
 from kvledger.keys import fingerprint
-from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.config import Settings
 from kvledger.settings.loading import MOONCAKE_VARIABLES, load_settings
 
 logger = logging.getLogger(__name__)
@@ -66,6 +66,7 @@ def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
 
     Raises:
         ConfigError: a rank has joined another store, so no lookup would ever find what it saves.
+        UnsupportedError: the reason is only that the engine spans hosts, and has no master.
     """
     for rank in ranks:
         if own.is_local or rank.is_local:
@@ -75,7 +76,8 @@ def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
             if own.master != rank.master:  # two names of one master, as far as anybody can tell here
                 logger.warning("kvledger: the scheduler asks the store at %s, a rank uses %s", own.master, rank.master)
         if not one:
-            raise ConfigError(
+            spans_hosts = own.is_local and rank.is_local and own.place.network != rank.place.network
+            raise (UnsupportedError if spans_hosts else ConfigError)(
                 "master_server_address",
                 rank.master,
                 f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks {own.master}; "
@@ -99,23 +101,18 @@ def check_hosts(settings: Settings, parallel: Any) -> str | None:
     """Whether the local store can serve the hosts that vLLM will use. Returns a warning, or None if all is well.
 
     `parallel` is vLLM's `ParallelConfig`, or its `EngineArgs`.
-
-    Raises:
-        ConfigError: the ranks of one engine are on several hosts, and there is no master.
     """
     if not settings.uses_local_store:
         return None
     if _nodes_of_one_engine(parallel) > 1 and not is_loopback(parallel.master_addr):
-        raise ConfigError(
-            "master_server_address",
-            None,
-            f"--nnodes {parallel.nnodes} puts the ranks of one engine on several hosts, and a local store serves one "
-            f"host; {_USE_A_MASTER}. If all nodes are on this host, use --master-addr 127.0.0.1 instead",
+        return (
+            f"--nnodes {parallel.nnodes} may put the ranks of one engine on several hosts, and a local store serves one "
+            f"host. Such an engine serves without the store. For several hosts, {_USE_A_MASTER}"
         )
     if _ray_places_ranks(parallel):
         return (
-            "Ray may put ranks on other hosts, and a local store serves only this host. Such an engine fails "
-            f"after it has loaded its weights, or has no hits. For several hosts, {_USE_A_MASTER}"
+            "Ray may put ranks on other hosts, and a local store serves only this host. Such an engine serves "
+            f"without the store. For several hosts, {_USE_A_MASTER}"
         )
     if _has_engines_elsewhere(parallel):
         return (
@@ -218,7 +215,7 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
     """The engine's settings in this process: what was decided, or else what all sources say here.
 
     Raises:
-        ConfigError: a setting that cannot be used; or the engine spans hosts, and its store is on one of them only.
+        ConfigError: a setting that cannot be used.
     """
     made = _decision(extra_config)
     if made is None:
@@ -230,14 +227,18 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
         names = {"KVLEDGER_LOCAL_HOSTNAME", *(v for v, name in MOONCAKE_VARIABLES.items() if name == _OF_EACH_HOST)}
         own = {name: value for name, value in environ.items() if name in names}
     settings = load_settings(values, own)
-    if settings.uses_local_store and HostId.here().network != place.network:
-        raise ConfigError(
-            "master_server_address",
-            None,
-            f"this engine has processes on {place.host} and on {HostId.here().host}, and a local store serves one host; "
-            + _USE_A_MASTER,
-            EXTRA_CONFIG,
-        )
     return dataclasses.replace(
         settings, sources={**settings.sources, **made["sources"]}, ignored=tuple(made["ignored"])
     )
+
+
+def check_store_is_here(extra_config: Mapping[str, Any], settings: Settings) -> None:
+    """Raise UnsupportedError if this process would start a second local store, on another host than the engine's first."""
+    made, here = _decision(extra_config), HostId.here()
+    if made is not None and settings.uses_local_store and made["place"]["network"] != here.network:
+        raise UnsupportedError(
+            "master_server_address",
+            None,
+            f"this engine has processes on {made['place']['host']} and on {here.host}, and a local store serves one host; "
+            + _USE_A_MASTER,
+        )

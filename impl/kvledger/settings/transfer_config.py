@@ -6,7 +6,7 @@ This module needs neither vLLM nor a store.
 from collections.abc import Mapping
 from typing import Any
 
-from kvledger.errors import ConfigError
+from kvledger.errors import SetupError
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 
@@ -27,14 +27,14 @@ def check_transfer_config(config: Mapping[str, Any], settings: Settings, vllm_ve
     """Returns warnings. `config` is the engine's whole configuration, and `settings` are those of kvledger in it.
 
     Raises:
-        ConfigError: a failed load of kvledger would end its request.
+        SetupError: a failed load of kvledger would end its request.
     """
     outer = config.get("kv_connector")
     if outer == NAME:
         return []  # alone, kvledger sets the policy itself
     policy = config.get("kv_load_failure_policy", "fail")
     if settings.enable_lookup and policy != "recompute":
-        raise ConfigError(
+        raise SetupError(
             field="kv_load_failure_policy",
             value=policy,
             source=f"the configuration of {outer}",

@@ -28,12 +28,16 @@ NEEDED: Mapping[str, str] = {
     "vllm.config:ModelConfig": """
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
         get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2
-        get_total_num_kv_heads/1 get_total_num_hidden_layers/1 is_moe""",
+        get_total_num_kv_heads/1 get_total_num_hidden_layers/1 is_moe is_encoder_decoder pooler_config
+        is_prefix_caching_supported""",
+    "vllm.config:SchedulerConfig": "enable_chunked_prefill",
+    "vllm.config:CompilationConfig": "static_forward_context",
     "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
-    "vllm.config:MultiModalConfig": "mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype",
+    "vllm.config:MultiModalConfig": """
+        mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype mm_processor_cache_gb""",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
-    "vllm.config:ParallelConfig": "enable_eplb data_parallel_size data_parallel_index",
-    "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL",
+    "vllm.config:ParallelConfig": "enable_eplb data_parallel_size data_parallel_index rank",
+    "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL VLLM_BATCH_INVARIANT",
     "vllm.device_allocator:AllocationData": "handle tag is_asleep",
     "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
@@ -46,7 +50,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.multimodal.inputs:MultiModalFeatureSpec": "identifier mm_hash modality",
     "vllm.v1.core.block_pool:BlockPool": """
         blocks num_gpu_blocks cached_block_hash_to_block enable_kv_cache_events touch/2 free_blocks/2 get_cached_block/3
-        get_num_free_blocks/1 evict_blocks/2 reset_prefix_cache""",
+        get_num_free_blocks/1 evict_blocks/2 reset_prefix_cache enable_caching""",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": """
         block_pool get_blocks/2 kv_cache_event_metadata collect_stats|log_stats prefix_cache_stats""",
     "vllm.v1.core.kv_cache_manager:KVCacheBlocks": "blocks",

@@ -179,11 +179,11 @@ def lines_of(capsys, word):
         "--config FILE",
     ],
 )
-def test_an_engine_on_several_hosts_is_refused_without_a_master(served, capsys, tmp_path, arguments):
+def test_an_engine_on_several_hosts_without_a_master_gets_a_warning(served, capsys, tmp_path, arguments):
     (tmp_path / "a.yaml").write_text(f"tensor-parallel-size: 2\nnnodes: 2\nmaster-addr: {ALPHA}\n")
-    with pytest.raises(SystemExit):
-        served(*arguments.replace("FILE", f"{tmp_path}/a.yaml").split())
-    [line] = lines_of(capsys, "wrong")
+    served(*arguments.replace("FILE", f"{tmp_path}/a.yaml").split())
+    [line] = lines_of(capsys, "warn")
+    assert "serves without the store" in line
     assert "MOONCAKE_MASTER" in line
     assert "docs/guides/hosts.md" in line
 

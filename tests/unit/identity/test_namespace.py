@@ -23,7 +23,7 @@ from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 
 from kvledger.identity.model import _release, model_facts
-from kvledger.identity.namespace import build_keys, facts_of_worker, namespace_facts
+from kvledger.identity.namespace import build_keys, engine_facts, namespace_facts
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
@@ -199,11 +199,14 @@ def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplo
         {"cache": {"cache_dtype": "fp8"}},
         {"cache": {"cache_dtype": "fp8_ds_mla"}},
         {"attention": {"indexer_kv_dtype": "mxfp4"}},
+        {"cache": {"kv_cache_dtype_skip_layers": [1]}},
+        {"additional_config": {"chosen": 1}},
+        {"engram_config": Fields(dp_shared_memory=False)},
     ],
 )
-def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_chosen_the_cache_type(rewritten):
+def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_the_configuration(rewritten):
     rank = engine(**rewritten)
-    assert build_keys(*engine(), of_ranks=facts_of_worker(Fields(vllm_config=rank[0]))) == build_keys(*rank)
+    assert build_keys(*engine(), of_ranks=engine_facts(rank[0], Settings())) == build_keys(*rank)
 
 
 def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_a_configuration_without_a_file():
@@ -213,7 +216,24 @@ def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_a_configura
     rank.hf_config.rope_parameters["rope_type"] = "deepseek_yarn"
     own, theirs = (engine(model_config=m, settings={"weights_version": "1"}) for m in (scheduler, rank))
     assert build_keys(*own) != build_keys(*theirs)
-    assert build_keys(*own, of_ranks=facts_of_worker(Fields(vllm_config=theirs[0]))) == build_keys(*theirs)
+    assert build_keys(*own, of_ranks=engine_facts(theirs[0], theirs[3])) == build_keys(*theirs)
+
+
+def test_only_the_paths_of_a_peer_group_do_not_count():
+    def others(**fields):
+        return facts(engram_config=Fields(**{"peer_group_size": 8, "peer_group_store": "/job1"} | fields))["others"]
+
+    assert others() == others(peer_group_store="/job2") != others(peer_group_size=4)
+    assert others(peer_group_thp_dir="/job1") == others(peer_group_thp_dir="/job2")
+
+
+def test_a_plugins_configuration_counts_by_its_hash_and_not_by_its_address():
+    class Options:
+        def __init__(self, value):
+            self.compute_hash = lambda: value
+
+    first, again, other = Options("1"), Options("1"), Options("2")
+    assert facts(additional_config=first) == facts(additional_config=again) != facts(additional_config=other)
 
 
 def test_an_engine_that_copies_the_weights_of_its_peers_is_no_engine_with_random_weights(monkeypatch):

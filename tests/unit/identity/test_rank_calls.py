@@ -7,8 +7,8 @@ import pytest
 from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.changes import Changes
-from kvledger.identity.namespace import facts_of_worker
 from kvledger.scheduler.epochs import UNTOLD, Epochs
+from kvledger.sides import call_rank
 from tests.support.ledgers import make_ledger
 
 
@@ -32,7 +32,7 @@ def shutdown(worker):
         ("sleep", (1,), False, False),
         ("discard", (("kv_cache",),), False, False),
         ("compute_weight_checksums", (), False, False),
-        (facts_of_worker, (), False, False),
+        (call_rank, (), False, False),
     ],
 )
 @pytest.mark.parametrize("worked", [True, False])

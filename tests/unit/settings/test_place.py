@@ -6,9 +6,18 @@ import json
 import pytest
 
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.errors import ConfigError, UnsupportedError
 from kvledger.plugin import NAME, register
 from kvledger.settings.loading import load_settings
-from kvledger.settings.place import DECIDED, HostId, Joined, check_one_store, decided, settings_here
+from kvledger.settings.place import (
+    DECIDED,
+    HostId,
+    Joined,
+    check_one_store,
+    check_store_is_here,
+    decided,
+    settings_here,
+)
 from tests.unit.refusals import refuses
 
 SOMEWHERE_ELSE = {"host": "node2", "network": "another"}
@@ -87,12 +96,12 @@ def test_each_host_has_its_own_address():
 
 def test_an_engine_on_two_hosts_needs_a_master():
     extra = decided({}, {})
-    assert settings_here(extra, {}).uses_local_store
+    check_store_is_here(extra, settings_here(extra, {}))
 
     extra[DECIDED]["place"] = SOMEWHERE_ELSE
 
-    with refuses("master_server_address", naming="MOONCAKE_MASTER"):
-        settings_here(extra, {})
+    with pytest.raises(UnsupportedError, match="MOONCAKE_MASTER"):
+        check_store_is_here(extra, settings_here(extra, {}))
 
 
 @pytest.fixture
@@ -120,10 +129,13 @@ TWO_NODES = {"tensor_parallel_size": 2, "nnodes": 2, "master_addr": "192.0.2.1"}
 
 
 @pytest.mark.vllm_interface
-def test_plain_vllm_refuses_two_hosts_without_a_master_while_it_reads_its_arguments(configure_as_on_a_gpu):
-    with refuses("master_server_address", naming="docs/guides/hosts.md"):
-        configure_as_on_a_gpu({}, **TWO_NODES)
+def test_plain_vllm_warns_of_two_hosts_without_a_master_while_it_reads_its_arguments(
+    configure_as_on_a_gpu, caplog, tmp_path
+):
     configure_as_on_a_gpu({"master_server_address": "127.0.0.1:1"}, **TWO_NODES)
+    assert "MOONCAKE_MASTER" not in caplog.text
+    configure_as_on_a_gpu({"embedded_dir": str(tmp_path)}, **TWO_NODES)
+    assert "MOONCAKE_MASTER" in caplog.text
 
 
 def test_plain_vllm_warns_of_data_parallel_engines_on_other_hosts(configure_as_on_a_gpu, caplog, tmp_path):
@@ -132,11 +144,12 @@ def test_plain_vllm_warns_of_data_parallel_engines_on_other_hosts(configure_as_o
     assert "MOONCAKE_MASTER" in caplog.text
 
 
-def test_only_the_first_process_judges_the_hosts(configure_as_on_a_gpu, tmp_path):
+def test_only_the_first_process_judges_the_hosts(configure_as_on_a_gpu, caplog, tmp_path):
     """vLLM tells each data parallel engine of a dense model that it is alone, and leaves `nnodes` as it was."""
     extra = decided({"embedded_dir": str(tmp_path)}, {})
     extra[DECIDED]["process"] = "another"
-    assert configure_as_on_a_gpu(extra, **TWO_NODES).parallel_config.nnodes == 2
+    configure_as_on_a_gpu(extra, **TWO_NODES)
+    assert "MOONCAKE_MASTER" not in caplog.text
 
 
 def test_a_password_stays_in_the_environment():
@@ -169,8 +182,10 @@ EMBEDDED = Joined("127.0.0.1:4711", is_local=True, place=HERE)
     ],
 )
 def test_a_rank_in_another_store_is_refused(own, rank, advice):
-    with refuses("master_server_address", naming=advice):
+    with pytest.raises(ConfigError, match=f"master_server_address.*{advice}") as caught:
         check_one_store(own, [own, rank])
+    # Without a master, no setting is wrong. The engine then serves without the store.
+    assert isinstance(caught.value, UnsupportedError) == (advice == "start a Mooncake master")
 
 
 def test_two_names_of_a_master_are_reported_and_not_refused(caplog):
