@@ -1,7 +1,10 @@
 """Hits behind vLLM's real scheduler: asked for on arrival, loaded once for everybody, declined where computing is faster."""
 
+import copy
+
 import pytest
 
+from kvledger_conformance.engine import compat
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
@@ -79,6 +82,29 @@ class TestSharing:
         warm.run_to_idle()
         assert (warm.connector.snapshot()["loads_accepted"], warm.connector.snapshot()["hit_tokens"]) == (1, HIT)
         warm.assert_right()
+
+    def test_it_does_not_wait_without_a_local_prefix_cache(self, engines, monkeypatch):
+        """The first request's blocks would be of no use to the second request."""
+
+        def without_cache(shape):
+            config = copy.copy(base_config(shape))
+            config.cache_config = copy.copy(config.cache_config)
+            config.cache_config.enable_prefix_caching = False
+            return config
+
+        base_config = compat._base_config
+        monkeypatch.setattr(compat, "_base_config", without_cache)
+        engine = engines(shared_load_wait_s=10 * HANG_S)
+        engine.serve("a", PROMPT)
+        gate = hold(engine.clients["rank0"], "get", call=1)
+        for name in ("first", "second"):
+            engine.add(name, PROMPT)
+        engine.run(lambda: engine.connector.snapshot()["loads_accepted"] == 2)
+        assert not engine.requests["first"].num_output_tokens
+        gate.open()
+        engine.run_to_idle()
+        assert engine.connector.snapshot()["hit_tokens"] == 2 * HIT
+        engine.assert_right()
 
     @pytest.mark.parametrize(("how", "loads"), [("fails", 1), ("is aborted", 2), ("takes too long", 2)])
     def test_it_does_not_wait_any_more_if_that_load(self, engines, how, loads):

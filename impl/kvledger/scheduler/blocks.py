@@ -1,5 +1,6 @@
 """vLLM's block pool and block tables, as the scheduler side uses them."""
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +17,12 @@ if TYPE_CHECKING:
 class Blocks:
     """vLLM hands over the pool and the tables after it has built the connector."""
 
-    def __init__(self, plan: GroupPlan) -> None:
+    def __init__(self, plan: GroupPlan, *, get_hashes: bool = True) -> None:
         self._plan = plan
+        self.get_hashes = get_hashes
+        """False if the engine has no prefix cache."""
+        self._allocations = Counter[int]()
+        """How often vLLM has allocated each block. Only an engine without hashes counts this."""
         self._pool: BlockPool | None = None
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
@@ -51,6 +56,10 @@ class Blocks:
     def table(self, request_id: str) -> Sequence[int]:
         """The request's blocks as they are now, over all groups that are stored."""
         return self._plan.table(self.tables(request_id))
+
+    def computed(self, request: "Request") -> Sequence[int]:
+        """The whole blocks that vLLM counts as computed or loaded."""
+        return self.table(request.request_id)[: self._plan.count(request.num_computed_tokens)]
 
     def of_request(self, request_id: str) -> set[int]:
         """The blocks of `table` in no order, and also the blocks that are only partly filled."""
@@ -116,7 +125,17 @@ class Blocks:
             blocks = [by_id[b] for b in job.block_ids]
             touch(blocks)
             if whole:
-                self._hashes[job.job_id] = blocks, [block.block_hash for block in blocks]
+                self._hashes[job.job_id] = blocks, self._contents(blocks)
+
+    def allocated(self, block_ids: Sequence[int]) -> None:
+        if not self.get_hashes:
+            self._allocations.update(block_ids)
+
+    def _contents(self, blocks: Sequence[Any]) -> list[object]:
+        """For each block, a value that changes when vLLM gives the block away."""
+        if self.get_hashes:
+            return [block.block_hash for block in blocks]
+        return [self._allocations[block.block_id] for block in blocks]
 
     def hold(self, block_ids: Collection[int]) -> None:
         """Take references that belong to no job."""
@@ -127,9 +146,9 @@ class Blocks:
             self.pool.free_blocks([self.pool.blocks[b] for b in block_ids])
 
     def changed(self, job_id: int) -> bool:
-        """Whether a block of the job has lost the hash that it had when it was pinned. Ask once, before the release."""
+        """Whether a block of the job has lost the content that it had when it was pinned. Ask once, before the release."""
         blocks, before = self._hashes.pop(job_id, ((), []))
-        now = [block.block_hash for block in blocks]
+        now = self._contents(blocks)
         return now != before and any(old not in (None, new) for old, new in zip(before, now, strict=True))
 
     def stop_watching(self, job_id: int) -> None:

@@ -28,6 +28,7 @@ from kvledger.observe.store_watch import TierUsage, has_metrics, space_of, watch
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.tiers.kinds import tiers_of
@@ -84,8 +85,11 @@ def make_scheduler_side(
     # A program's own scheduler side may require arguments that only earlier releases gave.
     earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
     named = inspect.signature(side_class).parameters
+    optional = {name: value for name, value in earlier.items() if name in named}
+    if no_local_cache := NoLocalCache.of(vllm_config):
+        optional["no_local_cache"] = no_local_cache
     side = side_class(
-        **{name: value for name, value in earlier.items() if name in named},
+        **optional,
         settings=settings,
         plan=plan,
         keys=keys,

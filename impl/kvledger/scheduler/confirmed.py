@@ -12,6 +12,8 @@ not saved. They stay in vLLM's cache, because a trainer may want that (`old` in 
 
 A rank may find NaN in a confirmed block. All blocks of that admission then lose their marks, and so do the blocks on top of them.
 
+Without a prefix cache, no block gets a hash or a mark. Each block then has one owner, so the `Writer` of a save decides alone.
+
 The work here follows the blocks that get a hash, so a request that decodes within a block costs nothing.
 """
 
@@ -88,6 +90,8 @@ class Writer:
     sources: Collection[int] = ()
     """The admissions whose blocks it has hit, once `rests_on` is checked. Their numbers keep no earlier writer alive."""
     on_nan: bool = False
+    is_reported: bool = False
+    """Without a prefix cache: whether a fault has said that the admission is not saved."""
 
 
 @dataclass(slots=True)
@@ -141,6 +145,7 @@ class ConfirmedBlocks:
 
     def allocated(self, block_ids: Sequence[int]) -> None:
         """`Promise` begins: these blocks will get other content."""
+        self._blocks.allocated(block_ids)
         for block_id in block_ids:
             self._marks.pop(block_id, None)
         if self._bad_targets:
@@ -264,6 +269,10 @@ class ConfirmedBlocks:
     def may_save(self, request: "Request") -> bool:
         """False if it is already known that the request's saves would be refused."""
         writer = self._writers[request]
+        if not (writer.is_sound or writer.is_reported or self._blocks.get_hashes):  # no refused mark will report this
+            writer.is_reported = True
+            fault = ON_NAN if writer.on_nan else UNCONFIRMED
+            self._faults.record(fault, f"{_CAUSES[fault]}; its further blocks are not saved")
         return writer.is_sound and writer.weights >= self._oldest_valid(writer)
 
     def emitted(self, job: Job, request: "Request") -> None:
@@ -374,6 +383,8 @@ class ConfirmedBlocks:
             writer = self._loading.pop(request)
             writer.first_step = self._last_step
             writer.is_sound &= writer.has_loaded
+            if self._bad_targets and not self._blocks.get_hashes:  # otherwise `hashed` has checked the loaded blocks
+                writer.is_sound &= self._bad_targets.isdisjoint(self._blocks.computed(request))
         copies = output.kv_cache_block_copies or ()
         for request, block_ids in self._admitted.items():
             writer = self._writers[request]

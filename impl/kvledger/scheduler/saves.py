@@ -20,6 +20,7 @@ from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
+from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import Admission
@@ -50,6 +51,7 @@ class Saves:
     """See `Retention.soft_pin`."""
     saves_ends: bool
     """Whether the engine makes the jobs of `EndSaves`."""
+    no_local_cache: NoLocalCache | None = None
 
     def __post_init__(self) -> None:
         self.pending: dict[Admission, float | None] = {}
@@ -267,7 +269,10 @@ class Saves:
             handed = output.kv_connector_block_state.boundary_state_offloads.get(request.request_id, ())
             tables = self.plan.with_states(tables, self._still_there(admission, handed))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
-        table = self.plan.table(tables, self.blocks.has_hash)
+        if self.no_local_cache is None:
+            table = self.plan.table(tables, self.blocks.has_hash)
+        else:
+            table = self.plan.table(self.no_local_cache.reachable(self.plan, request, tables))
         if first := self._first(request):
             table = [*[NO_BLOCK] * first, *table[first:]]
         if self.plan.mixes_drafts:

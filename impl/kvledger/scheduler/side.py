@@ -46,6 +46,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.no_local_cache import NoLocalCache, NumberedMedia
 from kvledger.scheduler.receipts import drop_earlier_receipt
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.key import RecordKey
@@ -91,6 +92,7 @@ class SchedulerSide(OldSchedulerCalls):
         clock: Callable[[], float],
         meter: Meter | None = None,
         recheck_s: float = EVERY_S,
+        no_local_cache: NoLocalCache | None = None,
         from_old_store: Callable[[Sequence[bytes]], Sequence[bytes] | None] | None = None,
         steps_in_flight: int = 1,  # noqa: ARG002 - programs for 0.1 give it
     ) -> None:
@@ -109,9 +111,11 @@ class SchedulerSide(OldSchedulerCalls):
         self.meter = meter or Meter(clock)
         self.observer = Observer(ledger, self.meter, recorder, lambda request: names.of(request))  # noqa: PLW0108
         media = None if settings.trust_media_names else Media(self.observer.faults)
+        if no_local_cache is not None and no_local_cache.numbers_media:
+            media = NumberedMedia(self.observer.faults)
         self.adapters = Adapters()
         self._names = names = BlockNames(plan, self.adapters, media)
-        self.blocks = Blocks(plan)
+        self.blocks = Blocks(plan, get_hashes=no_local_cache is None)
         options = Options(self.observer.faults)
         self.version = ToldVersion()
         self.epochs = Epochs(
@@ -157,6 +161,7 @@ class SchedulerSide(OldSchedulerCalls):
             decoded=settings.save_decode_cache,
             soft_pin=self._retention.soft_pin,
             saves_ends=recorder is None,  # a recording, like the main model, knows only the jobs of steps
+            no_local_cache=no_local_cache,
         )
         self._saves_prompts = may_save and not decoded_only  # the prefill engine sees each turn of a decode engine
         self.tiers: Sequence[WatchedTier] = ()
@@ -186,6 +191,7 @@ class SchedulerSide(OldSchedulerCalls):
             forget=self._forget,
             form=keys.form,
             token_s=lambda: self.observer.token_time.seconds,
+            shares_loads=no_local_cache is None,
         )
         self._accounts = Accounts(plan, options, self.epochs, self.observer, clock, logs=settings.log_requests)
         self._contained = self.observer.faults.contained
@@ -224,7 +230,9 @@ class SchedulerSide(OldSchedulerCalls):
         if self._record is not None:
             return
         disks = [watched.tier for watched in self.tiers if watched.tier.is_disk]
-        facts = EngineFacts(self._settings, self._plan, self.keys, self._client, read_space, disks)
+        facts = EngineFacts(
+            self._settings, self._plan, self.keys, self._client, read_space, disks, has_cache=self.blocks.get_hashes
+        )
         self._accounts.are_for_all = True
         key = RecordKey(self._settings, self.keys, self._client, self.tiers, directory)
         prefills = Prefills(self._plan, self.adapters, self._most_saved)

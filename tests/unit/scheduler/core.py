@@ -34,10 +34,22 @@ def hash_at(end):
 class Core:
     """Group 0 has full attention, and `groups` follow. `facts` are fields of the plan."""
 
-    def __init__(self, *groups, decoded=True, may_save=True, decoded_only=False, most_pins=100, recorder=None, **facts):
+    def __init__(
+        self,
+        *groups,
+        decoded=True,
+        may_save=True,
+        decoded_only=False,
+        most_pins=100,
+        recorder=None,
+        no_local_cache=None,
+        **facts,
+    ):
         plan = plans.make_plan(FULL, *groups, hash_block_size=facts.get("tail_unit"))
         self.plan = replace(plan, num_blocks=POOL_BLOCKS, **facts)
-        self.pool = BlockPool(POOL_BLOCKS, enable_caching=True, hash_block_size=self.plan.hash_block_size)
+        self.pool = BlockPool(
+            POOL_BLOCKS, enable_caching=no_local_cache is None, hash_block_size=self.plan.hash_block_size
+        )
         self.tables = {}
         self.in_flight = []
         self.side = SchedulerSide(
@@ -50,6 +62,7 @@ class Core:
             decoded_only=decoded_only,
             recorder=recorder,
             clock=lambda: 0.0,
+            no_local_cache=no_local_cache,
         )
         self.side.use_tiers(())
         self.side.hears_of_outputs = True

@@ -90,7 +90,8 @@ class Hits:
 
     Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count `names` as
     not stored, so that it saves them again; the store certainly lacked `gone`. `form` is the form that this engine writes.
-    `token_s` gives the time that the engine needs to compute one prompt token.
+    `token_s` gives the time that the engine needs to compute one prompt token. `shares_loads` says whether a request can hit
+    another request's loaded blocks in vLLM's cache.
     """
 
     def __init__(
@@ -105,6 +106,7 @@ class Hits:
         forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
         form: Form,
         token_s: Callable[[], float | None] = lambda: None,
+        shares_loads: bool = True,
     ) -> None:
         self._form = form
         self._again = StoredAgain(settings, meter, clock())
@@ -115,7 +117,7 @@ class Hits:
         self._clock = clock
         self._meter = meter
         self._forget = forget
-        self._in_flight = LoadsInFlight(settings.shared_load_wait_s)
+        self._in_flight = LoadsInFlight(settings.shared_load_wait_s if shares_loads else 0.0)
         self.overtaking = Overtaking(settings.hit_wait_s, clock, token_s)
         self.prefetches = WaitingHits(self._in_flight.has)
         self._was_step_long = False

@@ -25,7 +25,10 @@ class EngineFacts:
         client: StoreClient | None,
         read_space: Callable[[], Space | None],
         disks: Sequence[Tier] = (),
+        *,
+        has_cache: bool = True,
     ) -> None:
+        self._cache_size = plan.num_blocks if has_cache else 0
         self._plan = plan
         self._keys = keys
         self._client = client
@@ -74,7 +77,7 @@ class EngineFacts:
         return Facts(
             token_bytes=sum(self._block_bytes[group.index] / group.block_size for group in full),
             state_bytes=sum(self._block_bytes[group] * count for group, count in state_blocks.items()),
-            cache_size=plan.num_blocks,
+            cache_size=self._cache_size,
             cache_per_token=sum(1 / group.block_size for group in full),
             cache_per_state=state_blocks.total(),
             memory_bytes=capacities.get("memory", 0),
