@@ -90,12 +90,17 @@ def adjust(options: Any, port: int) -> Role:
     """Change vLLM's parsed options for the check.
 
     Raises:
-        SystemExit: the engines would have several front ends.
+        SystemExit: the engines would have several front ends, or no local prefix cache.
     """
     if _has_external_balancer(options):
         raise SystemExit(
             "wrong the check must reach all data parallel engines through one server; remove the arguments for an external "
             "or hybrid load balancer, and give --headless to all hosts but the first"
+        )
+    if options.enable_prefix_caching is False:
+        raise SystemExit(
+            "wrong the check compares hits from the store with hits from the local prefix cache; run it without "
+            "--no-enable-prefix-caching, which changes neither the stored KV nor its keys"
         )
     vars(options).update(_OPTIONS, port=port, api_server_count=0 if options.headless else 1)
     extra = options.kv_transfer_config.kv_connector_extra_config

@@ -130,6 +130,11 @@ def test_an_external_load_balancer_is_refused_with_advice(parse, arguments):
         adjust(parse(arguments), 4711)
 
 
+def test_an_engine_without_the_local_prefix_cache_is_refused_with_advice(parse):
+    with pytest.raises(SystemExit, match="without --no-enable-prefix-caching"):
+        adjust(parse("--no-enable-prefix-caching"), 4711)
+
+
 def test_a_rank_erases_kv_and_states():
     with torch.inference_mode():
         kv, states = torch.ones(4, 8).to(torch.float8_e4m3fn), [torch.ones(4, 2), torch.ones(4, 6)[:, ::2]]
