@@ -10,7 +10,6 @@ import logging
 import os
 import weakref
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -65,18 +64,20 @@ WITHOUT_STORE = "%s. This engine serves without the store: it neither saves nor 
 RANK_CALL_LIMIT_S = 1800.0
 """A rank that gets new keys joins the store again, and may have to allocate a large segment."""
 
-_OPEN: "weakref.WeakValueDictionary[tuple[object, ...], Sides]" = weakref.WeakValueDictionary()
-"""The connectors of this process, by `_address`."""
+_OPEN: "weakref.WeakValueDictionary[tuple[object, int], Sides]" = weakref.WeakValueDictionary()
+"""The connectors of this process, by their owner and their number.
+
+A MultiConnector may have several children of kvledger. Each process builds them in the same order, and so numbers them alike.
+"""
 
 
-def _address(vllm_config: "VllmConfig", number: int, *, is_scheduler: bool) -> tuple[object, ...]:
-    """A MultiConnector may have several children of kvledger. Each process builds them in the same order."""
-    return vllm_config.instance_id, "scheduler" if is_scheduler else vllm_config.parallel_config.rank, number
+def _rank_id(vllm_config: "VllmConfig") -> tuple[str, int]:
+    return vllm_config.instance_id, vllm_config.parallel_config.rank
 
 
 def call_rank(worker: Any, number: int, method: str, *arguments: object) -> object:
     """Runs in a rank. vLLM's handshake cannot do this: it comes too late, goes only one way, and MultiConnector swallows it."""
-    sides = _OPEN.get(_address(worker.vllm_config, number, is_scheduler=False))
+    sides = _OPEN.get((_rank_id(worker.vllm_config), number))
     return None if sides is None else getattr(sides, method)(*arguments)
 
 
@@ -107,9 +108,9 @@ class Sides:
         self._lines = StartLines(_server_id(vllm_config))
         with self._lines.once():
             self._read_settings()
-            address_of = partial(_address, vllm_config, is_scheduler=is_scheduler)
-            self._number = next(number for number in itertools.count() if address_of(number) not in _OPEN)
-            self._address = address_of(self._number)
+            owner = (vllm_config.instance_id, id(self._engine_core)) if is_scheduler else _rank_id(vllm_config)
+            self._number = next(number for number in itertools.count() if (owner, number) not in _OPEN)
+            self._address = owner, self._number
             _OPEN[self._address] = self
             try:
                 self._start()

@@ -10,6 +10,7 @@ from typing import Any
 
 CATALOG = tomllib.loads(Path(__file__).with_name("models.toml").read_text(encoding="utf-8"))
 MODELS = CATALOG["models"]
+ENGRAM = CATALOG["engram"]
 
 
 @dataclass(frozen=True)

@@ -2,12 +2,16 @@
 
 import copy
 import itertools
+import pickle
 import time
+import uuid
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -21,11 +25,12 @@ from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import copy_kv_cache_blocks_inplace
 
+from kvledger import sides
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.protocol import Kind
 from kvledger_conformance.engine import compat, hooks
 from tests.published.marks import MarkedCache
-from tests.published.model import Model, as_rank, without_layers
+from tests.published.model import Model, as_rank
 from tests.published.order import DeviceOrder, plans_of
 from tests.published.recovery import LostPeerError, recover
 from tests.published.runner import Answer, Runner, Script
@@ -43,6 +48,7 @@ class Rank:
     cache: MarkedCache
     connector: Any = None
     hooks: "hooks.Hooks | None" = None
+    config: Any = None
 
 
 @dataclass(frozen=True)
@@ -60,7 +66,7 @@ def child_of(connector: Any, kind: type = MooncakeLedgerConnector) -> Any:
     return next(child for child in getattr(connector, "_connectors", [connector]) if isinstance(child, kind))
 
 
-def start_ranks(model: Model) -> list[Rank]:
+def start_ranks(model: Model, instance_id: str) -> list[Rank]:
     """Without a connector the ranks exchange nothing, so one rank of each stage stands for all."""
     ranks = []
     for stage in model.stages:
@@ -71,12 +77,36 @@ def start_ranks(model: Model) -> list[Rank]:
                 ranks.append(Rank(cache))
                 break
             config = copy.copy(stage.config)
+            config.instance_id = instance_id
             config.parallel_config = copy.copy(config.parallel_config)
             config.parallel_config.rank = len(ranks)
             with as_rank(config, len(ranks)):
                 connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, stage.rank_cache)
-                ranks.append(Rank(cache, connector, hooks.attach(connector, config, cache.layers)))
+                ranks.append(Rank(cache, connector, hooks.attach(connector, config, cache.layers), config))
     return ranks
+
+
+class StartingCore:
+    """The part of vLLM's engine core through which a starting scheduler calls its ranks."""
+
+    get_weight_version = None  # kvledger knows the engine core by this name
+
+    def __init__(self, ranks: list[Rank]) -> None:
+        self.model_executor = self
+        self._ranks = ranks
+
+    def collective_rpc(self, function: Callable[..., Any], _timeout: float, arguments: tuple[Any, ...]) -> list[Any]:
+        answers = []
+        for number, rank in enumerate(self._ranks):
+            with as_rank(rank.config, number):
+                answers.append(function(SimpleNamespace(vllm_config=rank.config), *arguments))
+        return pickle.loads(pickle.dumps(answers))
+
+    def build_scheduler(self, **arguments: Any) -> Any:
+        """The ranks have no weights to follow. A test that needs some gives the scheduler side a core of its own."""
+        bind = sides.bind_engine
+        with mock.patch.object(sides, "bind_engine", lambda side, config, _core: bind(side, config, None)):
+            return arguments["vllm_config"].scheduler_config.get_scheduler_cls()(**arguments)
 
 
 class Engine:
@@ -85,11 +115,11 @@ class Engine:
     def __init__(self, model: Model) -> None:
         """Starts the ranks and then the scheduler, as vLLM does. Raises ConfigError if kvledger refuses the model."""
         self.model = model
-        self.ranks = start_ranks(model)
+        config = model.scheduler_config()
+        config.instance_id = uuid.uuid4().hex  # a test may start several engines with one model
+        self.ranks = start_ranks(model, config.instance_id)
         self.block_size = model.common_block_tokens
-        # With several ranks, the scheduler has a process of its own.
-        config = without_layers(model.config) if len(self.ranks) > 1 else copy.copy(model.config)
-        self.scheduler = config.scheduler_config.get_scheduler_cls()(
+        self.scheduler = StartingCore(self.ranks).build_scheduler(
             vllm_config=config,
             kv_cache_config=model.scheduler_cache,
             structured_output_manager=StructuredOutputManager(config),

@@ -55,6 +55,9 @@ class Model:
     """What vLLM knows when it has loaded a model and planned its cache. With a pipeline, this is the first stage."""
 
     config: VllmConfig
+    """As the stage's ranks have it. The model's constructors may have edited it."""
+    planning_config: VllmConfig
+    """As the scheduler's process has it. With several ranks, that process has built no model."""
     modules: list[torch.nn.Module]
     """The model and its draft, as rank 0 has them."""
     scheduler_cache: KVCacheConfig
@@ -68,6 +71,14 @@ class Model:
     @property
     def stages(self) -> tuple["Model", ...]:
         return (self, *self.later_stages)
+
+    def scheduler_config(self) -> VllmConfig:
+        """Tests change the connector and prefix caching in `config` after the build, so these two come from there."""
+        config = copy.copy(self.planning_config)
+        config.kv_transfer_config = self.config.kv_transfer_config
+        config.cache_config = copy.copy(config.cache_config)
+        config.cache_config.enable_prefix_caching = self.config.cache_config.enable_prefix_caching
+        return config
 
     @cached_property
     def block_tokens(self) -> dict[int, int]:
@@ -135,15 +146,20 @@ def build_model(deployment: Deployment, folder: Path, **engine_arguments: Any) -
     config = engine_config(deployment, folder, **engine_arguments)
     if deployment.state_type:
         config.cache_config.mamba_ssm_cache_dtype = deployment.state_type
-    configs = [config, *(without_layers(config) for _ in range(1, config.parallel_config.pipeline_parallel_size))]
+    parallel = config.parallel_config
+    # With several ranks, each process gets its own copy of the configuration, before any of them builds the model.
+    configs = [config, *(copy.deepcopy(config) for _ in range(1, parallel.pipeline_parallel_size))]
+    planning = copy.deepcopy(config) if parallel.world_size > 1 else config
     modules = _on_each_stage(configs, _build_modules)
     _on_each_stage(configs, current_platform.update_block_size_for_backend)
-    with as_rank(config, 0):
-        scheduler_cache, rank_caches = _plan_cache(configs)
-    sizes = resolve_kv_cache_block_sizes(scheduler_cache, config)
+    with as_rank(planning, 0):
+        scheduler_cache, rank_caches = _plan_cache(planning, configs)
+    sizes = resolve_kv_cache_block_sizes(scheduler_cache, planning)
     kernel_sizes = _on_each_stage(configs, _kernel_block_sizes, rank_caches)
     first, *later = (
-        Model(configs[stage], modules[stage], scheduler_cache, rank_caches[stage], kernel_sizes[stage], *sizes)
+        Model(
+            configs[stage], planning, modules[stage], scheduler_cache, rank_caches[stage], kernel_sizes[stage], *sizes
+        )
         for stage in range(len(configs))
     )
     return replace(first, later_stages=tuple(later))
@@ -240,18 +256,29 @@ def _build_modules(config: VllmConfig) -> list[torch.nn.Module]:
     return modules
 
 
-def _plan_cache(configs: list[VllmConfig]) -> tuple[KVCacheConfig, list[KVCacheConfig]]:
+def _plan_cache(planning: VllmConfig, configs: list[VllmConfig]) -> tuple[KVCacheConfig, list[KVCacheConfig]]:
     """Runs the engine core's own planning. Returns the plans for the scheduler and for a rank of each stage."""
 
     def layouts(config: VllmConfig) -> Any:
         return WorkerBase.get_supported_kv_cache_layouts(SimpleNamespace(vllm_config=config))
 
+    def tell_ranks(*_: Any) -> None:
+        """vLLM sends the results of its planning to the ranks in several calls."""
+        planned = {name: value for name, value in vars(planning.cache_config).items() if value != before.get(name)}
+        for config in configs:
+            vars(config.cache_config).update(planned)
+            config.parallel_config.cp_kv_cache_interleave_size = planning.parallel_config.cp_kv_cache_interleave_size
+            config.model_config.max_model_len = planning.model_config.max_model_len
+
+    before = dict(vars(planning.cache_config))
     cache_bytes = configs[0].cache_config.kv_cache_memory_bytes or CACHE_BYTES
     executor = mock.MagicMock()
     executor.get_kv_cache_layer_configs = lambda: _on_each_stage(configs, attn_utils.get_kv_cache_layer_configs)
     executor.get_supported_kv_cache_layouts = lambda: _on_each_stage(configs, layouts)
     executor.determine_available_memory = lambda: [cache_bytes] * len(configs)
-    scheduler_cache = EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), configs[0])
+    executor.set_mamba_block_size = executor.set_kv_cache_layout = tell_ranks
+    scheduler_cache = EngineCore._initialize_kv_caches(mock.MagicMock(model_executor=executor), planning)
+    tell_ranks()
     return scheduler_cache, executor.initialize_from_config.call_args.args[0]
 
 

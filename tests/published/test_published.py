@@ -143,6 +143,52 @@ def test_the_keys_are_those_of_0_4_0(trials, deployment):
     assert fingerprint(report["facts"] | {"releases": OF_0_4_0["releases"]}) == OF_0_4_0["namespaces"][deployment]
 
 
+YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}
+ON_TWO_HOSTS = {"engram": True, "data_parallel_size": 2, "data_parallel_size_local": 1}
+
+
+def hit_once(trials, model, ranks=2, **arguments):
+    kv_type = "fp8" if model == "DeepSeek V4.1" else "auto"
+    report = trials.ask("hit_once", Deployment(model, ranks, kv_type=kv_type), arguments=arguments)
+    assert (report["hit"]["loaded"], report["hit"]["wrong"]) == (True, [])
+    assert report["hit"]["hit_tokens"] > 0
+    return report
+
+
+@since(36)
+@pytest.mark.parametrize(
+    ("model", "arguments"),
+    [
+        ("MiniMax-M2.7", {"hf_overrides": {"rope_scaling": YARN}}),
+        ("GLM-5.2", {"hf_overrides": {"rope_parameters": YARN | {"rope_theta": 1000000}}}),
+        ("DeepSeek V4.1", ON_TWO_HOSTS),
+    ],
+    ids=["a value is added", "a value is overwritten", "Engram tables on two hosts"],
+)
+def test_an_engine_hits_although_the_build_edits_the_configuration(trials, model, arguments):
+    of_scheduler, of_ranks = hit_once(trials, model, **arguments)["configs"]
+    assert of_scheduler != of_ranks, "this case no longer shows anything"
+
+
+@since(36)
+def test_an_override_is_shared_between_tensor_parallel_sizes_and_never_with_other_values(trials):
+    def namespace(ranks, **changed):
+        return hit_once(trials, "MiniMax-M2.7", ranks, hf_overrides={"rope_scaling": YARN | changed})["namespace"]
+
+    assert namespace(1) == namespace(2) != namespace(2, factor=2.0)
+
+
+@since(36)
+def test_an_engine_hits_although_its_pipeline_stages_differ(trials):
+    """The first stage has only linear attention, so only the second stage takes the cache's type from the checkpoint."""
+    fp8 = {"type": "float", "num_bits": 8, "strategy": "tensor", "symmetric": True, "dynamic": False}
+    scheme = {"quant_method": "compressed-tensors", "format": "float-quantized", "config_groups": {}, "ignore": []}
+    overrides = {"quantization_config": scheme | {"kv_cache_scheme": fp8}}
+    report = hit_once(trials, "Qwen3-Next 80B", 1, hf_overrides=overrides, partition="3,13", pipeline_parallel_size=2)
+    _, first, second = report["configs"]
+    assert first != second, "this case no longer shows anything"
+
+
 @pytest.mark.parametrize(
     ("engine", "other", "shown_by"),
     [

@@ -9,6 +9,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector import MooncakeStoreConnector
 from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
@@ -25,8 +26,8 @@ from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
-from tests.published.catalog import Deployment
-from tests.published.engine import Engine
+from tests.published.catalog import ENGRAM, MODELS, Deployment
+from tests.published.engine import Engine, child_of
 from tests.published.model import Model, build_model, engine_config
 
 KEYS_PER_QUERY = 50
@@ -45,6 +46,8 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
             engine = Engine(model)
         except ConfigError as error:
             return report | {"refusal": str(error)}
+        if cause := child_of(engine.scheduler.connector).snapshot().get("without_store"):
+            return report | {"refusal": cause}
         return report | _description(model) | _converse(model, engine, objects)
 
 
@@ -60,6 +63,42 @@ def store_a_prompt(deployment: Deployment, config: dict[str, Any] | None = None)
         engine.ask(random.Random(0).choices(range(100, 9000), k=_prompt_tokens(model, engine)))
         keys = objects.keys_by_group()
         return {"stored": [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]}
+
+
+def hit_once(
+    deployment: Deployment, *, engram: bool = False, partition: str = "", **engine_arguments: Any
+) -> dict[str, Any]:
+    """A model with few layers computes a prompt, and loads it again. The report shows what the build has edited."""
+    Objects().remove("kvl")
+    if partition:
+        os.environ["VLLM_PP_LAYER_PARTITION"] = partition
+    if engram:
+        _add_engram_layers(deployment)
+    with tempfile.TemporaryDirectory() as folder:
+        model = build_model(deployment, Path(folder), few_layers=True, **engine_arguments)
+        engine = Engine(model)
+        prompt = random.Random(0).choices(range(100, 9000), k=_prompt_tokens(model, engine))
+        engine.ask(prompt)
+        engine.forget()
+        configs = [model.planning_config, *(stage.config for stage in model.stages)]
+        return {
+            "hit": dataclasses.asdict(engine.ask(prompt)),
+            "namespace": child_of(engine.scheduler.connector).snapshot().get("namespace"),
+            "configs": [
+                str((c.model_config.hf_overrides, c.engram_config, c.cache_config.cache_dtype)) for c in configs
+            ],
+        }
+
+
+def _add_engram_layers(deployment: Deployment) -> None:
+    """These layers would read a tokenizer, and need page-locked memory."""
+    from vllm.models.deepseek_v41.common import engram
+
+    MODELS[deployment.model]["config"]["text_config"] |= ENGRAM
+    mock.patch("transformers.AutoTokenizer.from_pretrained").start()
+    tokens = list(range(ENGRAM["engram_compressed_vocab_size"]))
+    engram.build_compressed_token_map = lambda _: (tokens, len(tokens))
+    engram.is_uva_available = lambda: True
 
 
 def chat_at_once(deployment: Deployment) -> dict[str, Any]:
