@@ -183,6 +183,7 @@ MOVED = {
     "vllm_compat": "vllm_glue.compat",
     "vllm_compat:called_by_multi_connector": "_legacy",
     "vllm_compat:on_reset": "vllm_glue.reach",
+    "vllm_glue.reach:ask_first_rank": REMOVED,
     "vllm_interface": "vllm_glue.interface",
     "worker.checksum": "worker.memory.checksum",
     "worker.checksum:NoSeal Seal make_seal": REMOVED,

@@ -55,12 +55,6 @@ def handled_exception() -> int | None:
 # -- calls to the ranks ----------------------------------------------------
 
 
-def ask_first_rank(core: Any, question: Callable[[Any], T]) -> T:
-    """Run `question(worker)` in the process of each rank. This needs no handshake, which MultiConnector may swallow."""
-    answers: list[T] = core.model_executor.collective_rpc(question)
-    return answers[0]
-
-
 def ask_ranks(core: Any, question: Callable[..., T], arguments: tuple[Any, ...], timeout_s: float) -> list[T]:
     """Run `question(worker, *arguments)` in each rank, after the steps in flight (contract G39)."""
     answers: list[T] = core.model_executor.collective_rpc(question, timeout_s, arguments)
