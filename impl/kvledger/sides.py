@@ -75,10 +75,16 @@ def _rank_id(vllm_config: "VllmConfig") -> tuple[str, int]:
     return vllm_config.instance_id, vllm_config.parallel_config.rank
 
 
-def call_rank(worker: Any, number: int, method: str, *arguments: object) -> object:
-    """Runs in a rank. vLLM's handshake cannot do this: it comes too late, goes only one way, and MultiConnector swallows it."""
+def call_rank(worker: Any, number: int, method: str, *arguments: object) -> tuple[object, UnsupportedError | None]:
+    """Runs in a rank, and returns the method's result and the rank's obstacle.
+
+    vLLM's handshake cannot do this job: it comes too late, goes only one way, and MultiConnector swallows it.
+    """
     sides = _OPEN.get((_rank_id(worker.vllm_config), number))
-    return None if sides is None else getattr(sides, method)(*arguments)
+    if sides is None:
+        return None, None
+    result = getattr(sides, method)(*arguments)
+    return result, sides.obstacle
 
 
 class Sides:
@@ -190,16 +196,16 @@ class Sides:
         if self._engine_core is None:
             return []
         answers = reach.ask_ranks(self._engine_core, call_rank, (self._number, method, *arguments), RANK_CALL_LIMIT_S)
-        for answer in answers:
-            if isinstance(answer, UnsupportedError):
-                raise answer
-        return [answer for answer in answers if answer is not None]
+        for _, obstacle in answers:
+            if obstacle is not None and self.obstacle is None:
+                raise obstacle
+        return [result for result, _ in answers if result is not None]
 
-    def report(self) -> dict[str, Any] | UnsupportedError:
+    def report(self) -> dict[str, Any]:
         """In a rank: its `engine_facts`."""
-        return self.obstacle or self._facts
+        return self._facts
 
-    def adopt(self, facts: dict[str, Any]) -> RankHandshake | UnsupportedError:
+    def adopt(self, facts: dict[str, Any]) -> RankHandshake:
         """In a rank: use the facts of the whole engine. A rank's threads and checksums have its keys, so it starts anew."""
         if self.rank is not None and self._facts and facts and fingerprint(facts) != fingerprint(self._facts):
             self._facts = facts
@@ -210,7 +216,7 @@ class Sides:
             if self._kv_caches is not None:
                 with torch.inference_mode():  # vLLM may have allocated the cache in this mode
                     self.register(self.rank, self._kv_caches)
-        return self.obstacle or self.handshake()
+        return self.handshake()
 
     def handshake(self) -> RankHandshake:
         return RankHandshake(self.joined, self.keys.agreement, self.replicas)
