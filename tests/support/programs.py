@@ -2,12 +2,15 @@
 
 import os
 import shutil
+import subprocess
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
-VENV = Path(os.environ.get("KVLEDGER_DEV_VENV") or Path(__file__).resolve().parents[2] / ".venv")
+ROOT = Path(__file__).resolve().parents[2]
+VENV = Path(os.environ.get("KVLEDGER_DEV_VENV") or ROOT / ".venv")
+INSTALL_S = 2400
 
 
 def missing(reason: str) -> NoReturn:
@@ -23,3 +26,11 @@ def program(*names: str) -> str:
         if found := shutil.which(name, path=VENV / "bin") or shutil.which(name):
             return found
     missing(f"{names[0]} is missing: put it on PATH, or install micromamba and run ./dev setup")
+
+
+def conda_python() -> str:
+    """conda-forge's Python, with kvledger and vLLM. The first call installs it, because only a nightly test needs it."""
+    if not shutil.which("micromamba"):
+        missing("micromamba is missing: put it on PATH")
+    script = ROOT / "scripts" / "conda_python.sh"
+    return subprocess.check_output([script], text=True, timeout=INSTALL_S).strip()

@@ -4,12 +4,13 @@ These files do not lie in /dev/shm, so its size does not matter. The kernel free
 """
 
 import ctypes
-import fcntl
 import mmap
 import os
 import weakref
 from pathlib import Path
 from typing import NamedTuple
+
+from kvledger import syscalls
 
 HUGE_PAGE = 2 << 20
 _MADV_POPULATE_WRITE, _MADV_COLLAPSE, _MAP_FIXED = 23, 25, 0x10
@@ -31,13 +32,11 @@ class Span(NamedTuple):
 
 def create(name: str, size: int) -> int:
     """The descriptor of a new file. Nobody can change its size, so no access to a mapping ends in SIGBUS. Raises OSError."""
-    if not hasattr(os, "memfd_create"):
-        raise OSError("this build of Python has no memfd_create")
-    descriptor = os.memfd_create(f"kvledger-{name}", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    descriptor = syscalls.memfd_create(f"kvledger-{name}")
     try:
         os.fchmod(descriptor, 0o600)
         os.ftruncate(descriptor, size)
-        fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+        syscalls.seal_size(descriptor)
     except BaseException:
         os.close(descriptor)
         raise

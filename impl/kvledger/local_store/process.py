@@ -1,22 +1,20 @@
 """Makes the store's process a good neighbour of the engines on its host: its priority, its limits and its log."""
 
 import contextlib
-import ctypes
 import faulthandler
 import logging
 import os
-import platform
 import resource
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+from kvledger import syscalls
 from kvledger.local_store.daemon_socket import make_private
 
 logger = logging.getLogger(__name__)
 
 LONGEST_LOG = 4 << 20
-_SET_MEMPOLICY = {"x86_64": 238, "aarch64": 237}
 
 
 def end_first_without_memory() -> None:
@@ -32,8 +30,8 @@ def drop_inherited_limits() -> str:
     """
     with contextlib.suppress(OSError):
         os.sched_setaffinity(0, range(os.sysconf("SC_NPROCESSORS_CONF")))  # Linux keeps a container's own cores
-    if call := _SET_MEMPOLICY.get(platform.machine()):
-        ctypes.CDLL(None).syscall(call, 0, None, 0)
+    with contextlib.suppress(OSError):
+        syscalls.reset_memory_policy()
     kept = []
     for flag, limit in (("-v", resource.RLIMIT_AS), ("-f", resource.RLIMIT_FSIZE), ("-t", resource.RLIMIT_CPU)):
         _, most = resource.getrlimit(limit)

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
+from kvledger import syscalls
 from kvledger.clock import real_time
 from kvledger.errors import ConfigError, StoreError
 from kvledger.faults import Faults
@@ -196,7 +197,7 @@ class SocketServer:
         """The attachment ends with its process, also if a child that was forked has a copy of the connection."""
         if guest.pid and guest.process is None:  # of another PID namespace: only its connection is seen
             with contextlib.suppress(OSError):  # gone already, as the connection will say
-                guest.process = os.pidfd_open(guest.pid)
+                guest.process = syscalls.pidfd_open(guest.pid)
                 self._selector.register(guest.process, selectors.EVENT_READ, functools.partial(self._part_from, guest))
 
     def _info(self) -> DaemonInfo:

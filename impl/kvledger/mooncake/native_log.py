@@ -12,6 +12,8 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from kvledger.syscalls import memfd_create
+
 logger = logging.getLogger(__name__)
 
 LEVEL = "MC_LOG_LEVEL"
@@ -41,7 +43,7 @@ def held_back() -> Iterator[Callable[[], object]]:
     if LEVEL in os.environ or sys.__stderr__ is None:
         yield lambda: None
         return
-    with open(os.dup(_STDERR), "wb") as shown, open(os.memfd_create("mooncake-log"), "r+b", buffering=0) as held:
+    with open(os.dup(_STDERR), "wb") as shown, open(memfd_create("mooncake-log"), "r+b", buffering=0) as held:
         os.dup2(held.fileno(), _STDERR)
         try:
             yield lambda: held.truncate(held.seek(0))

@@ -18,6 +18,7 @@ import xxhash
 from kvledger.sizing.format import Facts, Line, Prefill, TimeUnit
 from kvledger.sizing.forms import TraceFile
 from kvledger.sizing.reading import FORMAT, TraceError
+from kvledger.syscalls import memfd_create
 
 ID_BYTES = 8
 MOST_EQUAL = 256
@@ -196,7 +197,7 @@ def _temporary_file() -> IO[bytes]:
     try:
         return tempfile.TemporaryFile(prefix="kvledger-", buffering=1 << 20)
     except FileNotFoundError:  # no directory can be written, as in a container with a read-only root
-        return open(os.memfd_create("kvledger-trace"), "r+b", buffering=1 << 20)
+        return open(memfd_create("kvledger-trace"), "r+b", buffering=1 << 20)
 
 
 def _discard(file: IO[bytes]) -> None:
