@@ -30,7 +30,7 @@ from kvledger import __version__
 from kvledger.cli import disk_check, master_flags, stored
 from kvledger.cli.stored_files import shared_folder
 from kvledger.disk import place
-from kvledger.errors import ConfigError, KvledgerError
+from kvledger.errors import ConfigError, KvledgerError, SetupError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
@@ -229,15 +229,15 @@ def read_config(text: str) -> dict[str, Any]:
     """What `vllm serve` gets after --kv-transfer-config.
 
     Raises:
-        ConfigError: it is no JSON object.
+        SetupError: it is no JSON object.
     """
     try:
         config = json.loads(text)
     except ValueError as error:
         remedy = f"this is not valid JSON ({error}); put it in single quotes in a shell"
-        raise ConfigError("--kv-transfer-config", without_secrets(text), remedy) from error
+        raise SetupError("--kv-transfer-config", without_secrets(text), remedy) from error
     if not isinstance(config, dict):
-        raise ConfigError("--kv-transfer-config", without_secrets(text), "this must be a JSON object")
+        raise SetupError("--kv-transfer-config", without_secrets(text), "this must be a JSON object")
     return config
 
 

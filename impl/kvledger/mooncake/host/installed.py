@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import ConfigError, SetupError, StoreError
 from kvledger.settings.releases import MOONCAKE, check_mooncake, text
 
 # Every wheel of Mooncake; a build from source has the first name. All bring the same package, so only one can be used.
@@ -60,11 +60,11 @@ def import_store(load: Callable[[str], Any] = importlib.import_module) -> Any:
     """The module `mooncake.store`, if it is installed, loads, and is new enough.
 
     Raises:
-        ConfigError: the environment chooses an implementation of it that lacks what kvledger needs.
+        SetupError: the environment chooses an implementation of it that lacks what kvledger needs.
         StoreError: with the remedy.
     """
     if (backend := os.environ.get(_BACKEND, "cpp")) != "cpp":
-        raise ConfigError(
+        raise SetupError(
             _BACKEND, backend, "kvledger needs Mooncake's C++ store; unset it, or set it to 'cpp'", "environment"
         )
     try:

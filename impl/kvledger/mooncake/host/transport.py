@@ -12,7 +12,7 @@ import resource
 from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 
-from kvledger.errors import ConfigError
+from kvledger.errors import ConfigError, SetupError
 from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.settings.config import Settings
 
@@ -42,7 +42,7 @@ def check_transport(settings: Settings, environ: Mapping[str, str]) -> None:
         return
     if FORCE_TCP in environ:
         remedy = f"with any value, Mooncake uses TCP instead of {settings.protocol}; unset it, or set protocol to 'tcp'"
-        raise ConfigError(FORCE_TCP, environ[FORCE_TCP], remedy, "environment")
+        raise SetupError(FORCE_TCP, environ[FORCE_TCP], remedy, "environment")
     if settings.protocol in _NEED_RDMA_DEVICE:
         _check_devices(settings, environ)
         _check_locked_memory(settings)
@@ -65,7 +65,7 @@ def prepare_transport(settings: Settings, environ: MutableMapping[str, str]) -> 
         return
     if environ.setdefault(PEERMEM, "1").lower() in ("0", "false"):
         remedy = "a GPU of this host has no dma-buf, so Mooncake's RDMA would not start; unset it"
-        raise ConfigError(PEERMEM, environ[PEERMEM], remedy, "environment")
+        raise SetupError(PEERMEM, environ[PEERMEM], remedy, "environment")
 
 
 def lacks_peermem(settings: Settings, environ: Mapping[str, str]) -> bool:
