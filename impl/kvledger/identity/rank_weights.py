@@ -3,7 +3,6 @@
 # ruff: noqa: SLF001 - torch has no public view of hooks, and a module may override `named_parameters`
 
 import bisect
-import itertools
 import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -106,11 +105,13 @@ def contents_of(worker: Any) -> tuple[Content, Content, Content]:
     moving, parameters.obstacles = _moving_modules(worker, modules.values())
     if worker.model_config.is_moe and worker.parallel_config.data_parallel_size > 1:
         parameters.obstacles.append("other data-parallel engines hold a part of the experts")
-    for path, module in modules.items():
-        if module not in moving:
-            parameters.add(path, module._parameters)
-            persistent = [f"{path}.{name}" for name in module._buffers.keys() - module._non_persistent_buffers_set]
-            buffers.tensors |= {name: others.tensors[name] for name in persistent if name in others.tensors}
+    staying = {path: module for path, module in modules.items() if module not in moving}
+    for path, module in staying.items():
+        parameters.add(path, module._parameters)
+    _drop_views_of_mapped(others, parameters)
+    for path, module in staying.items():
+        persistent = [f"{path}.{name}" for name in module._buffers.keys() - module._non_persistent_buffers_set]
+        buffers.tensors |= {name: others.tensors[name] for name in persistent if name in others.tensors}
     return parameters, others, buffers
 
 
@@ -147,6 +148,29 @@ def _drop_unused(others: Content, modules: Mapping[str, nn.Module]) -> None:
         is_placeholder = tensor.is_meta and id(tensor) not in buffers
         if is_placeholder or not tensor.numel() or kv_cache.holds(tensor):
             del others.tensors[path]
+
+
+def _drop_views_of_mapped(others: Content, parameters: Content) -> None:
+    """Drops all views of host parameters that the GPU maps, such as Engram tables. `parameters` covers these bytes.
+
+    CUDA gives mapped memory the same address on the host and on the GPU.
+    """
+    on_host = [tensor for tensor in parameters.tensors.values() if tensor.is_cpu and tensor.is_contiguous()]
+    if not on_host:
+        return
+    gpu_views = _Memory(_span_of(tensor) for tensor in others.tensors.values() if tensor.is_cuda)
+    mapped = _Memory(_span_of(tensor) for tensor in on_host if gpu_views.holds(tensor))
+    for path, tensor in list(others.tensors.items()):
+        if mapped.holds_all(tensor):
+            del others.tensors[path]
+
+
+def _span_of(tensor: torch.Tensor) -> tuple[int, int]:
+    """The address of the first element, and the bytes up to the end of the last element."""
+    if not tensor.numel():
+        return tensor.data_ptr(), 0
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.data_ptr(), (last + 1) * tensor.itemsize
 
 
 def _adapters_of(model: nn.Module, numbers: Collection[int] | None) -> dict[int, tuple[Content, Content]]:
@@ -225,10 +249,21 @@ class _Memory:
     """Spans of memory, each with its address and size. They may overlap."""
 
     def __init__(self, spans: Iterable[tuple[int, int]]) -> None:
-        ordered = sorted(spans)
-        self._starts = [start for start, _ in ordered]
-        self._ends = list(itertools.accumulate((start + size for start, size in ordered), max, initial=0))
+        self._starts = [-1]
+        self._ends = [-1]
+        for start, size in sorted(spans):
+            if start <= self._ends[-1]:
+                self._ends[-1] = max(self._ends[-1], start + size)
+            else:
+                self._starts.append(start)
+                self._ends.append(start + size)
 
     def holds(self, tensor: torch.Tensor) -> bool:
-        address: int = tensor.data_ptr()
-        return address < self._ends[bisect.bisect_right(self._starts, address)]
+        """Whether the tensor begins in this memory."""
+        return self._bytes_from(tensor.data_ptr()) > 0
+
+    def holds_all(self, tensor: torch.Tensor) -> bool:
+        return self.holds(tensor) and _span_of(tensor)[1] <= self._bytes_from(tensor.data_ptr())
+
+    def _bytes_from(self, address: int) -> int:
+        return self._ends[bisect.bisect_right(self._starts, address) - 1] - address

@@ -11,65 +11,109 @@ every difference that was not constructed from the keys.
 
 import ctypes
 import hashlib
+import itertools
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import torch
 import xxhash
 
 ROW_WORDS = 1 << 16
 PIECE_BYTES = 8 << 20
-"""A device needs five times as much free memory: four for the products, and one for the copy of a piece with gaps."""
+"""A device needs six times as much free memory: four for the products, and two for copies of a piece with gaps."""
+SUMS_ON_DEVICE = 2048
+"""So many tensors of sums, of 512 bytes each, wait on the device. Then they go to the host."""
 KEY_SEED = b"kvledger weights"
 _SUMS = 2
 _WORD_BYTES = 4
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
+class _Aliases(NamedTuple):
+    """Tensors with the same bytes in the same order, such as tied weights, or a weight and its transpose."""
+
+    values: torch.Tensor
+    headers: dict[int, bytes]
+    """The description of each tensor, by its position among all tensors."""
+
+
 def digests_of(tensors: Sequence[torch.Tensor]) -> tuple[list[bytes], int]:
-    """The digest of each tensor's type, shape and bytes, and how many bytes were read. Tied tensors are read once."""
-    places = [(tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()) for tensor in tensors]
-    by_device: dict[torch.device, dict[object, torch.Tensor]] = defaultdict(dict)
-    for place, tensor in zip(places, tensors, strict=True):
-        by_device[tensor.device][place] = tensor
-    digests: dict[object, bytes] = {}
+    """The digest of each tensor's type, shape and bytes, and how many bytes were read. Aliases are read once."""
+    by_device: dict[torch.device, list[_Aliases]] = defaultdict(list)
+    for aliases in _group(tensors):
+        by_device[aliases.values.device].append(aliases)
+    digests: dict[int, bytes] = {}
     size = 0
-    for device, distinct in by_device.items():
-        read = on_host if device.type == "cpu" else on_device
-        digests.update(zip(distinct, read(list(distinct.values())), strict=True))
-        size += sum(tensor.nbytes for tensor in distinct.values())
-    return [digests[place] for place in places], size
+    for device, groups in by_device.items():
+        digests |= _read_on_host(groups) if device.type == "cpu" else _read_on_device(groups)
+        size += sum(aliases.values.nbytes for aliases in groups)
+    return _in_order(digests), size
 
 
 def on_host(tensors: Sequence[torch.Tensor]) -> list[bytes]:
-    digests = []
-    for tensor in tensors:
-        header, values = _in_memory_order(tensor)
-        digest = xxhash.xxh3_128(header)
-        for piece in _pieces(values):
-            data = _bytes(piece)
-            # After `numpy()`, nobody could resize the tensor's storage.
-            digest.update(memoryview((ctypes.c_char * len(data)).from_address(data.data_ptr())))
-        digests.append(digest.digest())
-    return digests
+    return _in_order(_read_on_host(_group(tensors)))
 
 
 def on_device(tensors: Sequence[torch.Tensor]) -> list[bytes]:
     """For tensors of one device. The current stream reads them, and so sees what the next forward would see."""
-    keys = keys_on(tensors[0].device)
-    sums = [keys.new_empty((0, _SUMS))]
-    counts = []
-    headers = []
-    for tensor in tensors:
+    return _in_order(_read_on_device(_group(tensors)))
+
+
+def _in_order(digests: dict[int, bytes]) -> list[bytes]:
+    return [digests[position] for position in range(len(digests))]
+
+
+def _group(tensors: Sequence[torch.Tensor]) -> list[_Aliases]:
+    groups: dict[object, _Aliases] = {}
+    for position, tensor in enumerate(tensors):
         header, values = _in_memory_order(tensor)
-        own = [rows for piece in _pieces(values) for rows in row_sums(_bytes(piece), keys)]
-        sums += own
-        counts.append(sum(map(len, own)))
-        headers.append(header)
-    by_tensor = torch.cat(sums).cpu().split(counts)  # the only wait for the device
-    return [
-        xxhash.xxh3_128_digest(head + rows.numpy().tobytes()) for head, rows in zip(headers, by_tensor, strict=True)
-    ]
+        extent = values.nbytes if values.is_contiguous() else (values.itemsize, values.shape, values.stride())
+        place = (values.device, values.data_ptr(), extent)
+        groups.setdefault(place, _Aliases(values, {})).headers[position] = header
+    return list(groups.values())
+
+
+def _read_on_host(groups: Sequence[_Aliases]) -> dict[int, bytes]:
+    digests = {}
+    for values, headers in groups:
+        hashes = {header: xxhash.xxh3_128(header) for header in headers.values()}
+        for piece in _pieces(values):
+            data = _bytes(piece)
+            # After `numpy()`, nobody could resize the tensor's storage.
+            memory = memoryview((ctypes.c_char * len(data)).from_address(data.data_ptr()))
+            for running in hashes.values():
+                running.update(memory)
+        digests |= {position: hashes[header].digest() for position, header in headers.items()}
+    return digests
+
+
+def _read_on_device(groups: Sequence[_Aliases]) -> dict[int, bytes]:
+    keys = keys_on(groups[0].values.device)
+    counts = [0] * len(groups)
+
+    def launch() -> Iterator[torch.Tensor]:
+        for index, aliases in enumerate(groups):
+            for piece in _pieces(aliases.values):
+                for rows in row_sums(_bytes(piece), keys):
+                    counts[index] += len(rows)
+                    yield rows
+
+    sums = _to_host(launch())
+    digests = {}
+    for aliases, rows in zip(groups, sums.split(counts), strict=True):
+        data = rows.numpy().tobytes()
+        digests |= {position: xxhash.xxh3_128_digest(header + data) for position, header in aliases.headers.items()}
+    return digests
+
+
+def _to_host(sums: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Joins the sums. This waits for the device once for each `SUMS_ON_DEVICE`, which is up to 16 GiB of weights."""
+    left = iter(sums)
+    parts = [torch.empty((0, _SUMS), dtype=torch.int64, device="cpu")]
+    while some := list(itertools.islice(left, SUMS_ON_DEVICE)):
+        parts.append(torch.cat(some).cpu())
+    return torch.cat(parts)
 
 
 def keys_on(device: torch.device) -> torch.Tensor:

@@ -303,3 +303,38 @@ def test_only_its_own_slot_of_the_experts_counts_for_an_adapter(worker, layer):
     worker.model.lora_manager.modules = {"experts": layer}
     assert changed_by(worker, stack[0].neg_) == []
     assert changed_by(worker, stack[1].neg_) == ["adapters"]
+
+
+class GpuView(torch.Tensor):
+    """Stands for a GPU's view of mapped host memory, which has the host's address."""
+
+    is_cuda = True
+
+
+def add_table(layer, *, is_mapped):
+    """As vLLM keeps an Engram table: two parameters in one allocation, and the GPU's views of both."""
+    layer._packed = torch.arange(4096, dtype=torch.int32)
+    parts = layer._packed.split([3072, 1024])
+    layer.table, layer.table_scales = (nn.Parameter(part, requires_grad=False) for part in parts)
+    if is_mapped:
+        layer._views = tuple(part.as_subclass(GpuView) for part in parts)
+
+
+def test_a_host_table_that_the_gpu_maps_is_read_once_and_only_as_a_parameter(worker, layer):
+    whole, others = read_weights(worker).size, read_weights(worker, with_parameters=False).size
+    add_table(layer, is_mapped=True)
+    assert read_weights(worker).size == whole + layer._packed.nbytes
+    assert read_weights(worker, with_parameters=False).size == others
+    assert changed_by(worker, layer._views[1][-1].neg_) == ["parameters"]
+
+
+def test_views_of_parameters_that_no_gpu_maps_still_count_so_that_their_digests_stay(worker, layer):
+    add_table(layer, is_mapped=False)
+    assert changed_by(worker, layer._packed[-1].neg_) == ["parameters", "others"]
+
+
+def test_a_gpus_view_that_reaches_beyond_the_parameters_still_counts(worker, layer):
+    add_table(layer, is_mapped=True)
+    del layer.table_scales, layer._packed
+    layer._views = layer.table.as_strided([3073], [1]).as_subclass(GpuView)
+    assert changed_by(worker, layer._views[-1].neg_) == ["others"]

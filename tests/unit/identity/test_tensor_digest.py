@@ -7,6 +7,7 @@ import struct
 
 import pytest
 import torch
+import xxhash
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from kvledger.identity import tensor_digest
@@ -120,6 +121,31 @@ def test_tied_tensors_are_read_once():
     digests, size = digests_of([data, data[:8], data.detach()])
     assert digests[0] == digests[2] != digests[1]
     assert size == 72
+
+
+def aliases():
+    data = noise(120)
+    matrix = data.view(10, 12)
+    dense = [data, matrix.T, data.view(torch.bfloat16), data.view(torch.int32).view(5, 6)]
+    return [*dense, matrix[:, 2:9], matrix[:, 2:9].T, data[:0]]
+
+
+@both_ways
+def test_views_with_another_type_or_shape_are_read_once(read, monkeypatch):
+    sizes, as_bytes = [], tensor_digest._bytes
+    monkeypatch.setattr(tensor_digest, "_bytes", lambda piece: sizes.append(piece.nbytes) or as_bytes(piece))
+    assert all_differ(read(aliases()))
+    assert sizes == [120, 70]
+
+
+@pytest.mark.parametrize("sums_on_device", [1, 2048])
+@pytest.mark.parametrize(
+    ("read", "of_0_7_0"),
+    [(on_host, "ed6cba4434516ef1e78f2827b5c13549"), (on_device, "8c0c9df086797d7982ac5f780fb03303")],
+)
+def test_digests_name_stored_keys_and_so_keep_their_values(read, of_0_7_0, sums_on_device, monkeypatch):
+    monkeypatch.setattr(tensor_digest, "SUMS_ON_DEVICE", sums_on_device)
+    assert xxhash.xxh3_128_hexdigest(b"".join(read(aliases()))) == of_0_7_0
 
 
 @both_ways
