@@ -28,7 +28,9 @@ class Compiled:
         context.detach()  # the process would crash if Python freed the context before the code
         kind = ctypes.PYFUNCTYPE if keeps_lock else ctypes.CFUNCTYPE
         signature = kind(None, *[ctypes.c_int64] * arguments)
-        self._function = signature(self._code.get_function_address(name))
+        self.address: int = self._code.get_function_address(name)
+        """For native callers. The code lasts as long as this object."""
+        self._function = signature(self.address)
 
     def __call__(self, *arguments: int) -> None:
         self._function(*arguments)

@@ -99,7 +99,10 @@ def store_after_a_failed_forward(rank: Rank) -> None:
 
 
 def self_test(rank: Rank) -> None:
+    """vLLM's own stream may still be filling the cache."""
+    forward(rank, range(BLOCKS), 5)
     assert check_round_trip(rank.threads, 1 << 20, "tcp")
+    assert holds(rank, range(BLOCKS), 5), "wrong bytes"
 
 
 def copies_beside_the_forward(rank: Rank) -> None:

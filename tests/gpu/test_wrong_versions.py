@@ -8,7 +8,6 @@ import contextlib
 import inspect
 import itertools
 import re
-import threading
 import traceback
 from copy import copy as shallow_copy
 from pathlib import Path
@@ -131,8 +130,7 @@ def block_ids_stay_on_the_host(patch):
 
 
 def lanes_share_the_default_stream(patch):
-    set_stream, main = torch.cuda.set_stream, threading.current_thread()
-    patch(torch.cuda, "set_stream", lambda stream: threading.current_thread() is main and set_stream(stream))
+    patch(torch.accelerator, "set_stream", lambda _stream: None)
 
 
 def staging_is_not_page_locked(patch):

@@ -64,7 +64,6 @@ class Recorder:
         """For each block of a sealed save: the address of its staging row."""
         self._gathered: defaultdict[int, list[int]] = defaultdict(list)
         self._copying: set[int] = set()
-        self._clearing: set[int] = set()
         for owner, name, wrapper in (
             (RankLedger, "accept", self._accept),
             (RankLedger, "start", self._start),
@@ -269,23 +268,20 @@ class Recorder:
         return right
 
     def _scatter(self, real, blocks, rows):
-        copies = [] if self._thread in self._clearing else blocks
-        for row in (self._row_of[block] for block in copies):
+        for row in (self._row_of[block] for block in blocks):
             if self._rows.get(row) == "taken":
                 self._rows[row] = "checked"
                 self.emit("Check", self._thread, row)
-        for block in copies:
+        for block in blocks:
             self._begin_copy(block, self._row_of[block])
         real(blocks, rows)
-        for block in copies:
+        for block in blocks:
             self._end_copy(block, accepted=True)
 
     def _clear(self, real, blocks):
         for block in blocks:
             self._end_copy(block, accepted=False)
-        self._clearing.add(self._thread)
         real(blocks)
-        self._clearing.remove(self._thread)
         for block in blocks:
             if self.run.read(block) == bytes(KV_BYTES):
                 self.emit("Clear", block)

@@ -1,18 +1,21 @@
 """Joins a store through a function that a program may replace (`Parts.connect_store`)."""
 
+import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
 from kvledger.clock import running_time
-from kvledger.errors import StoreError
+from kvledger.errors import KvledgerError, StoreError
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
+from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.mooncake.own_gpu import keep_on_this_gpu
 from kvledger.mooncake.reconnecting import NO_ENGINE, ReconnectingClient, Route
 from kvledger.mooncake.trial import try_set_up
 from kvledger.settings.config import Settings
@@ -74,6 +77,8 @@ def join_for_engine(
         client = None
         meanwhile = "uses only its other tiers" if has_tiers else "computes every prompt"
         logger.warning("kvledger %s starts without its store, and %s until it has joined: %s", name, meanwhile, error)
+        with contextlib.suppress(KvledgerError):  # the thread that joins later has no GPU
+            keep_on_this_gpu(import_store().MooncakeDistributedStore)
 
     def join_while_serving() -> StoreClient:
         if connect == MooncakeClient.connect:  # a child process cannot try a program's own client

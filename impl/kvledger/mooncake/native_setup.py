@@ -22,6 +22,7 @@ from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
+from kvledger.mooncake.own_gpu import keep_on_this_gpu
 from kvledger.mooncake.ssd_folder import EVICT_UNUSED, WRITE_SOON, SsdFolder, claim_ssd_folder
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
@@ -51,6 +52,7 @@ def prepare(settings: Settings, timeout_s: float, *, gives_memory: bool) -> tupl
     settle_family(master)
     os.environ.setdefault(REFRESH, "10")
     module = import_store()
+    keep_on_this_gpu(module.MooncakeDistributedStore)
     check_protocol(settings.protocol, installed_distribution())
     prepare_transport(settings, os.environ)
     check_master(master, timeout_s)

@@ -1,6 +1,6 @@
 """Fences: a save reads its blocks only after their forward, and a load writes its blocks only after their last use.
 
-On an accelerator a fence is an event on the compute stream. The transfer thread's own stream would order nothing.
+On an accelerator a fence is an event on the compute stream. An event on a copy's own stream would order nothing.
 On a CPU all earlier work has ended when the fence is recorded.
 """
 

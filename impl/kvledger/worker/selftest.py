@@ -20,6 +20,7 @@ from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_
 from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
 from kvledger.settings.config import Settings
 from kvledger.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
+from kvledger.worker.fence import record_fence
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.staging import Slot, StagingArea
@@ -49,7 +50,8 @@ def check_round_trip(
 ) -> int:
     """Store, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
 
-    Returns how many blocks came back. A store may refuse or evict the objects: that costs only hits.
+    Returns how many blocks came back. A store may refuse or evict the objects, and the GPU may have no memory for a copy.
+    Both cost only hits, so the rank starts.
     Each group has `timeout_s`, because each group repeats its puts while an owner is unreachable.
 
     Raises:
@@ -63,11 +65,22 @@ def check_round_trip(
             context.objects.device,
         )
         return 0
+    fence = record_fence(context.objects.device)
+    fence.wait(context.fence_timeout_s)  # vLLM may still be filling the new cache on its own stream
     layouts = context.objects.layouts.values()
     blocks = 0
     for layout in layouts:
         deadline = running_time() + timeout_s
-        blocks += _RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts))
+        try:
+            blocks += _RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts))
+        except RuntimeError as error:
+            if not _is_out_of_memory(error):
+                raise
+            logger.warning(
+                "kvledger rank %d: the GPU has no memory for the self-test, so transfers are untested; if they fail too, "
+                "lower --gpu-memory-utilization",
+                context.objects.rank,
+            )
     return blocks
 
 
@@ -108,8 +121,17 @@ class _RoundTrip:
             try:
                 return self._store_and_load(out, back)
             finally:
-                layout.scatter(self._blocks, before)
+                self._restore(before)
                 self._remove()
+
+    def _restore(self, before: torch.Tensor) -> None:
+        try:
+            self._layout.scatter(self._blocks, before)
+        except RuntimeError as error:
+            if not _is_out_of_memory(error):
+                raise
+            # The pattern must not stay: it has NaNs, and some kernels read the unused rest of a block.
+            self._layout.clear(self._blocks)
 
     def _choose_keys(self) -> None:
         prefix = f"{self._context.objects.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
@@ -226,6 +248,11 @@ class _RoundTrip:
         batch = f"rank {self._context.objects.rank}, {len(self._blocks)} blocks of {self._layout.object_bytes} bytes"
         advice = ". If `kvledger doctor` passes, set transfer_mode to 'staged'" if self._direct else ""
         return StoreError(f"self-test ({step})", code, f"{batch}: {remedy}{advice}")
+
+
+def _is_out_of_memory(error: RuntimeError) -> bool:
+    """TorchScript turns PyTorch's OutOfMemoryError into a plain RuntimeError, so only the text tells."""
+    return "out of memory" in str(error)
 
 
 def _is_evicted(code: int) -> bool:

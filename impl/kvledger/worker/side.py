@@ -18,7 +18,7 @@ from kvledger.background import WorkerThread
 from kvledger.cache.floats import Floats
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.clock import real_time, running_time
-from kvledger.errors import ConfigError
+from kvledger.errors import ConfigError, SetupError
 from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
@@ -40,10 +40,11 @@ from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
-from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.layout import DEVICE_BYTES, CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.sampling import since, take_sample
+from kvledger.worker.memory.streams import CopyStreams, stream_count
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load_times import LoadTimes
@@ -220,7 +221,9 @@ class RankSide:
         context = self._context(self._objects(layouts, floats or {}))
         self._device, self._layouts = context.objects.device, layouts
         self._states = states or {}
-        settings = self._settings.fitted_to(context.objects.largest.object_bytes + context.objects.bytes_beside_kv)
+        row_bytes = context.objects.largest.object_bytes + context.objects.bytes_beside_kv
+        self._make_streams(row_bytes, context.fence_timeout_s)
+        settings = self._settings.fitted_to(row_bytes)
         if self._direct:
             self._threads = DirectThreads(settings, context, self._take_fence)
         else:
@@ -256,6 +259,13 @@ class RankSide:
                 f"NaN check on {nan_check.layer}" if nan_check else "no NaN check",
             )
         self._threads.start(self._rank)
+
+    def _make_streams(self, row_bytes: int, timeout_s: float) -> None:
+        if self._device.type in ("cpu", "meta"):
+            return
+        streams = CopyStreams(self._device, stream_count(max(DEVICE_BYTES, row_bytes)), timeout_s)
+        for layout in self._layouts.values():
+            layout.streams = streams
 
     def _objects(self, layouts: Mapping[int, CacheLayout], floats: Mapping[str, Floats]) -> RankObjects:
         nan_checks = {layout: check for layout in layouts.values() if (check := NanCheck.of(layout, floats))}
@@ -329,11 +339,11 @@ class RankSide:
         return not self._settings.may_join_late or self._client.health() == HEALTHY
 
     def check_memory(self) -> None:
-        """Raise ConfigError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
+        """Raise SetupError if vLLM has moved the KV cache since `register` (vLLM hook `on_kv_cache_ready`)."""
         for layer in (layer for layout in self._layouts.values() for layer in layout.layers):
             if layer.tensor.data_ptr() != layer.base:
                 remedy = "vLLM moved this cache after it was registered; start with --no-enable-extensible-kv-cache"
-                raise ConfigError(field="kv_caches", value=layer.name, remedy=remedy)
+                raise SetupError(field="kv_caches", value=layer.name, remedy=remedy)
 
     def unregister(self) -> None:
         """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). vLLM has waited for the running jobs."""
@@ -357,10 +367,10 @@ class RankSide:
         never submitted.
 
         Raises:
-            ConfigError: the scheduler side names objects in another namespace than this rank.
+            SetupError: the scheduler side names objects in another namespace than this rank.
         """
         if plan.namespace != self._keys.agreement:
-            raise ConfigError(
+            raise SetupError(
                 field="namespace",
                 value=plan.namespace,
                 remedy=f"rank {self._rank} works in namespace {self._keys.agreement}: scheduler and ranks see "

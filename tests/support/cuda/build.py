@@ -38,8 +38,9 @@ def _build(folder: Path) -> None:
     # The loader wants every function that Mooncake links, also if Mooncake never calls the function.
     linked = run("nm", "-D", "--undefined-only", *_package("mooncake").rglob("*.so"))
     names = sorted(set(re.findall(r"\bU ((?:cu|cuda|__cuda)[A-Z]\w+)", linked)))
-    others = (f"__attribute__((weak)) int {name}(void) {{ return {NOT_SUPPORTED}; }}\n" for name in names)
-    (folder / "others.c").write_text("".join(others))
+    body = f"simulated_needs_context(); return {NOT_SUPPORTED};"
+    others = (f"__attribute__((weak)) int {name}(void) {{ {body} }}\n" for name in names)
+    (folder / "others.c").write_text("void simulated_needs_context(void);\n" + "".join(others))
     (folder / "versions").write_text(f"{RUNTIME} {{ global: *; }};")
     link = f"-Wl,-soname,{RUNTIME},--version-script=versions"
     run("gcc", "-shared", "-fPIC", link, "-o", RUNTIME, HERE / "runtime.c", "others.c")

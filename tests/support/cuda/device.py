@@ -4,9 +4,12 @@ Tensors are plain tensors on "cuda:0" or "cuda:1", in every thread. An operator 
 later runs as PyTorch's kernel for CPU. Mooncake reaches the same memory through runtime.c.
 """
 
+import contextlib
 import ctypes
+import functools
+import itertools
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,6 +23,7 @@ from tests.support.cuda.build import RUNTIME, TENSORS
 from tests.support.cuda.streams import STREAMS, Access, Bytes, Event, Stream, called, check, take_races
 
 DEVICES = 2
+POOL_STREAMS = 32
 COUNTS: Counter[str] = Counter()
 """Launches by operator, and copies of host memory that is not page-locked."""
 
@@ -27,6 +31,11 @@ aten = torch.ops.aten
 _runtime, _tensors = ctypes.CDLL(RUNTIME, ctypes.RTLD_GLOBAL), ctypes.PyDLL(TENSORS)
 _runtime.simulated_device_of.argtypes = [ctypes.c_void_p]
 _distance = ctypes.c_long.in_dll(_runtime, "simulated_distance")
+calls_without_device = ctypes.c_long.in_dll(_runtime, "simulated_calls_without_device")
+bytes_in_use, most_bytes_in_use, _allocations_left = (
+    ctypes.c_long.in_dll(_tensors, name) for name in ("bytes_in_use", "most_bytes_in_use", "allocations_left")
+)
+_turns: defaultdict[tuple[int, int], Iterator[int]] = defaultdict(itertools.count)
 _page_locked: dict[int, int] = {}  # address -> size
 _empty, _numpy = torch.empty, torch.Tensor.numpy
 
@@ -58,6 +67,47 @@ def set_stream(stream: Stream) -> None:
     _tensors.set_stream(stream.device.index, stream.cuda_stream)
 
 
+@contextlib.contextmanager
+def on_device(device: Any) -> Iterator[None]:
+    before = _index(None)
+    set_device(device)
+    try:
+        yield
+    finally:
+        set_device(before)
+
+
+class PooledStream:
+    """As `torch.cuda.Stream`, which makes no stream: each device and priority has a pool, whose streams take turns."""
+
+    def __new__(cls, device: Any = None, priority: int = 0) -> Any:
+        index = _index(device)
+        return _stream_of_pool(index, priority, next(_turns[index, priority]) % POOL_STREAMS)
+
+
+@functools.cache
+def _stream_of_pool(index: int, _priority: int, _place: int) -> Stream:
+    return Stream(index)
+
+
+@functools.cache
+def external_stream(handle: int, device: Any) -> Stream:
+    """For a handle of runtime.c's `cuStreamCreate`."""
+    if handle % DEVICES != _index(device):
+        raise RuntimeError(f"the stream belongs to another device than {device}")
+    return Stream(device)
+
+
+@contextlib.contextmanager
+def out_of_memory(after: int = 0) -> Iterator[None]:
+    """Within the block, only so many allocations on a device succeed."""
+    _allocations_left.value = after
+    try:
+        yield
+    finally:
+        _allocations_left.value = -1
+
+
 def synchronize(device: Any = None) -> None:
     for stream in STREAMS:
         if stream.device.index == _index(device):
@@ -72,6 +122,8 @@ def empty(*size: Any, pin_memory: bool = False, **options: Any) -> torch.Tensor:
     if pin_memory:
         if tensor.is_cuda:
             raise RuntimeError("only host memory can be page-locked")
+        if _allocations_left.value == 0:
+            raise RuntimeError("CUDA error: out of memory")
         _page_locked[tensor.data_ptr()] = tensor.nbytes
         weakref.finalize(tensor.untyped_storage(), _page_locked.pop, tensor.data_ptr(), None)
     return tensor
@@ -83,6 +135,8 @@ class _Runtime:
     def cudaHostRegister(self, address: int, size: int, _flags: int) -> int:  # noqa: N802
         if any(start < address + size and address < start + n for start, n in _page_locked.copy().items()):
             return 712
+        if _allocations_left.value == 0:  # the GPU needs page tables for this memory
+            return 2
         _page_locked[address] = size
         return 0
 
@@ -213,19 +267,22 @@ def _install() -> list[Any]:
     )
     vars(torch.cuda).update(
         Event=Event,
-        Stream=Stream,
+        ExternalStream=external_stream,
+        Stream=PooledStream,
         _lazy_init=lambda: None,
         _sleep=lambda _cycles: None,  # all work is late anyway
         cudart=_Runtime,
         current_device=lambda: _index(None),
         current_stream=current_stream,
         default_stream=default_stream,
+        device=on_device,
         device_count=lambda: DEVICES,
         is_available=lambda: True,
         set_device=set_device,
         set_stream=set_stream,
         synchronize=synchronize,
     )
+    torch.accelerator.set_stream = set_stream
     return [others, operators]
 
 

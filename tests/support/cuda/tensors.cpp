@@ -8,6 +8,7 @@
 #include <c10/core/impl/FakeGuardImpl.h>
 #include <torch/library.h>
 
+#include <atomic>
 #include <map>
 #include <mutex>
 
@@ -22,6 +23,8 @@ int get_device() { return Guard::getDeviceIndex(); }
 void set_device(int device) { Guard::setDeviceIndex(device); }
 int get_stream(int device) { return Guard::getCurrentStreamIdFor(device); }
 void set_stream(int device, int id) { Guard().exchangeStream(Stream(Stream::UNSAFE, Device(kCUDA, device), id)); }
+// The bytes of all living tensors, their highest value, and how many more allocations succeed (negative: all).
+std::atomic<long> bytes_in_use, most_bytes_in_use, allocations_left{-1};
 }
 
 // As on a GPU, freed memory goes at once to the next tensor of the same stream, even if queued work still uses the memory.
@@ -37,13 +40,17 @@ class StreamAllocator : public Allocator {
         std::unique_ptr<Block> block(static_cast<Block *>(context));
         std::lock_guard held(lock);
         spare.insert(*block);
+        bytes_in_use -= std::get<2>(block->first);
     }
 
 public:
     DataPtr allocate(size_t size) override {
         std::lock_guard held(lock);
         int device = get_device();
+        TORCH_CHECK_WITH(OutOfMemoryError, !size || allocations_left != 0, "CUDA out of memory. Tried to allocate ", size);
+        if (size && allocations_left > 0) allocations_left--;
         size = (size / ALIGNMENT + 1) * ALIGNMENT;
+        most_bytes_in_use = std::max<long>(most_bytes_in_use, bytes_in_use += size);
         auto block = new Block({device, get_stream(device), size}, simulated_memory_of(device) + used[device]);
         if (auto freed = spare.extract(block->first)) block->second = freed.mapped();
         else used[device] += size;

@@ -26,6 +26,7 @@ CU_FLUSH_GPU_DIRECT_RDMA_WRITES_OPTION_HOST = 1
 CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX = 0
 CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER = 100
 CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER = 100
+CU_STREAM_NON_BLOCKING = 1
 
 
 class DriverError(KvledgerError):
@@ -87,6 +88,13 @@ class Gpu:
         value = ctypes.c_int()
         self.call("cuDeviceGetAttribute", ctypes.byref(value), attribute, self._device)
         return value.value
+
+    def create_stream(self) -> int:
+        """The handle of a new stream, which does not wait for the default stream. It lasts until the process ends."""
+        handle = ctypes.c_void_p()
+        self.call("cuCtxSetCurrent", self._context)
+        self.call("cuStreamCreate", ctypes.byref(handle), CU_STREAM_NON_BLOCKING)
+        return handle.value or 0
 
     def flush(self) -> None:
         """Return when the device sees all finished GPUDirect writes."""

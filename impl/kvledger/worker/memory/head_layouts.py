@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 from kvledger.keys import Piece
 from kvledger.worker.memory.layout import WORDS, CacheLayout, LayerLayout, stacked
 
@@ -23,14 +23,14 @@ class HeadsFirst(CacheLayout):
     """All layers of one cache group on one rank, which has `parts` heads. For staged transfers only.
 
     Raises:
-        ConfigError: a layer's cache is not [blocks, heads, tokens, content], or has other heads.
+        UnsupportedError: a layer's cache is not [blocks, heads, tokens, content], or has other heads.
     """
 
     def __init__(self, layers: Sequence[LayerLayout], parts: int) -> None:
         super().__init__(layers)
         for layer in layers:
             if layer.tensor.dim() != 4 or layer.tensor.shape[1] % parts or layer.tensor.shape[0] % self.num_blocks:
-                raise ConfigError(
+                raise UnsupportedError(
                     field=f"kv_caches[{layer.name!r}]",
                     value=tuple(layer.tensor.shape),
                     remedy=f"expected {self.num_blocks} blocks, then {parts} heads or a multiple; set share_tp to off",
@@ -86,7 +86,7 @@ class HeadsByLayer(CacheLayout):
     objects are those of `CacheLayout`, so that engines of one size move as few segments as if they shared with no other.
 
     Raises:
-        ConfigError: a layer's cache does not keep the heads of a block one after the other.
+        UnsupportedError: a layer's cache does not keep the heads of a block one after the other.
     """
 
     def __init__(self, layers: Sequence[LayerLayout], parts: int) -> None:
@@ -133,7 +133,7 @@ def _planes(layer: LayerLayout, parts: int) -> list[tuple[int, int, int]]:
     kernel_blocks, rest = divmod(tensor.shape[0], layer.num_blocks)
     size = tensor[0].numel() * item
     if rest or not tensor[0].is_contiguous() or size % parts:
-        raise ConfigError(
+        raise UnsupportedError(
             field=f"kv_caches[{layer.name!r}]",
             value=(tuple(tensor.shape), tuple(tensor.stride())),
             remedy=f"expected blocks of {parts} heads, one after the other; set share_tp to off",

@@ -11,7 +11,7 @@ bytes. vLLM puts all layers into one allocation, at equal distances, so one oper
 import dataclasses
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -19,12 +19,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from kvledger.errors import ConfigError
+from kvledger.errors import UnsupportedError
 from kvledger.worker.memory.crossing import cross_without_lock
+from kvledger.worker.memory.streams import CopyStreams
 
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
-"""Most bytes of blocks that lie on a device a second time while they are copied. vLLM has planned with none of it."""
+"""The size of a copy's buffer on the device, unless one block is larger. `streams.py` bounds the number of these buffers."""
 HOST_DEVICES = ("cpu",)
 """Their blocks need no such buffer."""
 _PLAIN_ADDRESSES = ("cpu", "cuda")
@@ -139,7 +140,7 @@ def _block_dim(name: str, shape: tuple[int, ...], num_blocks: int) -> int:
     for dim in (0, 1):
         if dim < len(shape) and shape[dim] >= num_blocks and shape[dim] % num_blocks == 0:
             return dim
-    raise ConfigError(
+    raise UnsupportedError(
         field=f"kv_caches[{name!r}]",
         value=shape,
         remedy=f"expected {num_blocks} blocks (or a multiple) in dimension 0 or 1; this layout is not supported",
@@ -155,7 +156,7 @@ def layer_layout(name: str, tensor: torch.Tensor, num_blocks: int) -> LayerLayou
         num_blocks: logical blocks of the pool.
 
     Raises:
-        ConfigError: no dimension holds the blocks, or elements overlap.
+        UnsupportedError: no dimension holds the blocks, or elements overlap.
     """
     dim = _block_dim(name, tuple(tensor.shape), num_blocks)
     item = tensor.element_size()
@@ -167,7 +168,9 @@ def layer_layout(name: str, tensor: torch.Tensor, num_blocks: int) -> LayerLayou
     outer: list[tuple[int, int]] = []
     for size, step in sorted(((n, s) for n, s in inner if n > 1), key=lambda p: p[1]):
         if step < run:
-            raise ConfigError(field=f"kv_caches[{name!r}]", value=tuple(tensor.stride()), remedy="elements overlap")
+            raise UnsupportedError(
+                field=f"kv_caches[{name!r}]", value=tuple(tensor.stride()), remedy="elements overlap"
+            )
         if step == run and not outer:
             run *= size
         else:
@@ -181,15 +184,17 @@ class CacheLayout:
     """All layers of one cache group on one rank.
 
     Several threads may gather and scatter at once, if no thread writes a block that another thread uses. A copy changes nothing
-    in this object, has its own buffer, and waits only for the stream of its thread. PyTorch releases the GIL while it copies.
+    in this object, has its own buffer, and waits only for its own stream. PyTorch releases the GIL while it copies.
     """
 
     parts = 1
     """Heads, or equal shares of the heads, that each have a sum of their own."""
+    streams: CopyStreams | None = None
+    """A rank on a device gives all its layouts the same streams. Without them, a copy uses its thread's current stream."""
 
     def __init__(self, layers: Sequence[LayerLayout]) -> None:
         if not layers:
-            raise ConfigError(field="kv_caches", value={}, remedy="a rank needs at least one layer")
+            raise UnsupportedError(field="kv_caches", value={}, remedy="a rank needs at least one layer")
         self.layers = tuple(layers)
         self.num_blocks = layers[0].num_blocks
         self.device = layers[0].tensor.device
@@ -211,7 +216,7 @@ class CacheLayout:
         """Lay out `kv_caches` (layer name → tensor) in the mapping's order; layers that share one cache count once.
 
         Raises:
-            ConfigError: see `layer_layout`.
+            UnsupportedError: see `layer_layout`.
         """
         seen: dict[tuple[int, tuple[int, ...]], LayerLayout] = {}
         for name, tensor in kv_caches.items():
@@ -285,9 +290,13 @@ class CacheLayout:
                 view.index_copy_(0, ids, column)
 
     def clear(self, block_ids: Sequence[int]) -> None:
-        """Fill the blocks with zeros."""
-        for block_id in block_ids:
-            self.scatter([block_id], torch.zeros((1, self.object_bytes), dtype=torch.uint8))
+        """Fill the blocks with zeros. This allocates no memory on the device."""
+        if not block_ids:
+            return
+        self.check(block_ids)
+        with self._copying():
+            for view, block_id in itertools.product(self._views, block_ids):
+                view[block_id].zero_()
 
     @contextmanager
     def _copying(self) -> Iterator[None]:
@@ -295,17 +304,19 @@ class CacheLayout:
 
         The tensors may have been made in inference mode, and each thread has its own mode.
         """
-        try:
-            with torch.inference_mode():
-                yield
-        finally:
-            self._synchronize()
+        with nullcontext() if self.streams is None else self.streams.borrowed():
+            try:
+                with torch.inference_mode():
+                    yield
+            finally:
+                self._synchronize()
 
     def _cross(self, block_ids: Sequence[int], objects: torch.Tensor, *, to_device: bool) -> None:
         count = len(block_ids)
         if objects.shape != (count, self.object_bytes):
             raise ValueError(f"rows of shape {tuple(objects.shape)} for {count} blocks of {self.object_bytes} bytes")
-        most = max(1, min(count, DEVICE_BYTES // objects.stride(0)))
+        # Also for a few blocks: PyTorch keeps freed memory, and buffers of growing sizes could not reuse it.
+        most = max(1, DEVICE_BYTES // objects.stride(0))
         cross = cross_without_lock()
         cross(self._views, self._columns_of_row, list(block_ids), objects.view(self._word), most, to_device)
 

@@ -136,9 +136,16 @@ class StagingArea:
             # PyTorch's own page-locked memory is the last choice, because PyTorch rounds its size up to a power of two.
             if not pin_memory or _page_lock(buffer, self):
                 return buffer
-            return torch.empty(size, dtype=torch.uint8, pin_memory=True).zero_()
         except (RuntimeError, MemoryError, OSError) as error:
             raise ConfigError("staging_bytes", 2 * size, "this host cannot allocate so much; use less") from error
+        try:
+            own = torch.empty(size, dtype=torch.uint8, pin_memory=True).zero_()
+        except RuntimeError as error:  # page-locking also takes memory on the GPU, which may be full
+            _take_cuda_error()
+            logger.warning("kvledger: copies are slower, because staging memory cannot be page-locked (%.200s)", error)
+            return buffer
+        logger.info("kvledger: PyTorch has allocated the staging memory instead, so puts use TCP")
+        return own
 
     def __len__(self) -> int:
         return self._count
@@ -245,11 +252,19 @@ def _page_lock(buffer: torch.Tensor, owner: object) -> bool:
     """Page-lock memory that PyTorch has not allocated, for as long as `owner` lives. False if CUDA refuses."""
     runtime = torch.cuda.cudart()
     if code := int(runtime.cudaHostRegister(buffer.data_ptr(), buffer.nbytes, 0)):
-        with contextlib.suppress(RuntimeError):
-            torch.zeros(1, device="cuda")  # CUDA reports the error once more, with the next kernel
-        logger.info(
-            "kvledger: CUDA cannot page-lock staging memory (error %d), so PyTorch allocates it, and puts use TCP", code
-        )
+        _take_cuda_error()
+        logger.info("kvledger: CUDA cannot page-lock staging memory (error %d)", code)
         return False
-    weakref.finalize(owner, lambda: runtime.cudaHostUnregister(buffer.data_ptr())).atexit = False
+    weakref.finalize(owner, _unlock, buffer, torch.cuda.current_device()).atexit = False
     return True
+
+
+def _unlock(buffer: torch.Tensor, device: int) -> None:
+    """The garbage collector may call this in a thread that has chosen no device."""
+    with torch.cuda.device(device):
+        torch.cuda.cudart().cudaHostUnregister(buffer.data_ptr())
+
+
+def _take_cuda_error() -> None:
+    with contextlib.suppress(RuntimeError):
+        torch.zeros(1, device="cuda")  # CUDA reports the error once more, with the next kernel

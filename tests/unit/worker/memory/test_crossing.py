@@ -38,9 +38,11 @@ def test_exactly_the_named_blocks_and_rows_are_copied_in_pieces_of_any_size(is_s
         assert memory.equal(source)
 
 
-@pytest.mark.parametrize(("device_bytes", "blocks", "buffer"), [(47, 5, 32), (48, 5, 48), (48, 2, 32), (1, 5, 16)])
+@pytest.mark.parametrize(("device_bytes", "blocks", "buffer"), [(47, 5, 32), (48, 5, 48), (48, 2, 48), (1, 5, 16)])
 @pytest.mark.parametrize("copy", ["gather", "scatter"])
-def test_a_layouts_one_buffer_stays_within_its_limit_but_holds_a_row(monkeypatch, device_bytes, blocks, buffer, copy):
+def test_a_layouts_one_buffer_has_as_many_rows_as_its_limit_allows_and_at_least_one(
+    monkeypatch, device_bytes, blocks, buffer, copy
+):
     """A row has 8 bytes and a gap of 8 bytes."""
     made = CacheLayout.from_tensors({"layer": torch.zeros(6, 8, dtype=torch.uint8)}, 6)
     made.via_buffer = True

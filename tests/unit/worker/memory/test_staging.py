@@ -4,6 +4,7 @@ import mmap
 import random
 import re
 import threading
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -203,6 +204,8 @@ class Cuda:
             raise RuntimeError("the error of the last call")
 
         monkeypatch.setattr(torch.cuda, "cudart", lambda: runtime)
+        monkeypatch.setattr(torch.cuda, "current_device", lambda: 3)
+        monkeypatch.setattr(torch.cuda, "device", lambda index: nullcontext(self.calls.append(("device", index))))
         monkeypatch.setattr(torch, "empty", allocate)
         monkeypatch.setattr(torch, "zeros", kernel)
 
@@ -229,12 +232,19 @@ class TestMemory:
         address = area.buffer.data_ptr()
         assert (cuda.calls, made[0].atexit) == ([("lock", address, 128, 0)], False)
         del area
-        assert cuda.calls[1:] == [("unlock", address)]
+        assert cuda.calls[1:] == [("device", 3), ("unlock", address)]
 
     def test_is_not_shared_if_cuda_cannot_page_lock_it(self, monkeypatch):
         cuda = Cuda(monkeypatch, 1)
         assert self.make(bytearray(128), pin_memory=True).buffer.numpy().tobytes() == bytes(128)
         assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", True)]
+
+    def test_stays_pageable_and_shared_if_pytorch_cannot_page_lock_any_either(self, monkeypatch):
+        cuda, shared = Cuda(monkeypatch, 2), bytearray(128)
+        monkeypatch.setattr(torch, "empty", Mock(side_effect=RuntimeError("CUDA error: out of memory")))
+        self.make(shared, pin_memory=True).buffer.fill_(1)
+        assert sum(shared) == 128
+        assert cuda.calls[1:] == [("kernel", True, "cuda")] * 2
 
     @pytest.mark.parametrize(
         ("available", "error", "why"),

@@ -22,7 +22,6 @@ from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.save.direct import DirectSave
 from kvledger.worker.transfer.save.staged import StagedSave
-from kvledger.worker.transfer.threads.streams import ThreadStreams
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +49,6 @@ class TransferThreads(abc.ABC):
         self._fence_of = fence_of
         self._silent: dict[WorkerThread[Any], Kind] = {}
         """Threads in a silent call, replaced or not."""
-        self._streams = ThreadStreams()
 
     # -- what differs between the transfer modes -----------------------------
 
@@ -95,9 +93,7 @@ class TransferThreads(abc.ABC):
     def _prepare(self) -> None:
         device = self._context.objects.device
         if device.type not in ("cpu", "meta"):
-            accelerator = torch.get_device_module(device)
-            accelerator.set_device(device)
-            accelerator.set_stream(self._streams.of_this_thread(lambda: accelerator.Stream(device)))
+            torch.get_device_module(device).set_device(device)
 
     def current(self) -> Iterator[WorkerThread[Any]]:
         """The threads that take work."""
