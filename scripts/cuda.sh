@@ -30,7 +30,9 @@ fi
 if [ "$*" = --set-up ]; then exit; fi
 
 # Files among the arguments take the place of the usual ones.
-tests=(tests/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_rank_side.py -k "gpu or cuda")
+# Without a GPU, tests/runner has an emulated device of its own, and runs with the newest vLLM.
+tests=(tests/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_rank_side.py ${WITH_CUDA:+tests/runner}
+    -k "gpu or cuda or runner")
 for argument; do
     if [[ $argument == *tests/* && -e ${argument%%::*} ]]; then tests=(); fi
 done

@@ -46,14 +46,17 @@ def quick() -> Lanes:
 
 
 def changed(base: str, files: Collection[str]) -> Lanes:
-    more = {
-        "tests/proof/": ALL_MODELS,
-        "tests/published/": on_vllm(NEWEST, "--since", base),
-        "tests/gpu/": ALL_CUDA,
-    }
+    def concerns(folder: str, *, is_long: bool = True) -> bool:
+        return selection.is_concerned(folder, files, is_long=is_long)
+
+    more = [
+        (ALL_MODELS, concerns("tests/proof/")),
+        (on_vllm(NEWEST, "--since", base), concerns("tests/published/") or concerns("tests/runner/", is_long=False)),
+        (ALL_CUDA, concerns("tests/gpu/")),
+    ]
     return [
         [PROGRAMS, pytest("the tests that the change concerns", "--since", base, marker="not gpu and not published")],
-        [LINT, *(stage for folder, stage in more.items() if selection.is_concerned(folder, files, is_long=True))],
+        [LINT, *(stage for stage, is_concerned in more if is_concerned)],
     ]
 
 

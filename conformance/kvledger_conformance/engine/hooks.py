@@ -42,7 +42,8 @@ class _Interleaved:
     """The connector as the model runner sees it, with the suite's actions between its hooks."""
 
     forward: Action
-    before_collect: Action
+    before_collect: Action | None = None
+    """Only for the step's own collection, and not for a poll."""
 
     def __init__(self, connector: Any) -> None:
         self._connector = connector
@@ -54,9 +55,11 @@ class _Interleaved:
         self.forward()
         self._connector.finish_forward()
 
-    def wait_for_save(self) -> None:
-        self._connector.wait_for_save()
-        self.before_collect()
+    def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
+        action, self.before_collect = self.before_collect, None
+        if action is not None:
+            action()
+        return self._connector.get_transfer_results(finished_req_ids)
 
 
 def active_connector(config: Any, caches: dict[str, Any]) -> Any:
@@ -68,8 +71,17 @@ def active_connector(config: Any, caches: dict[str, Any]) -> Any:
     return ActiveKVConnector(config, caches)
 
 
+def _runs_a_draft(config: Any) -> bool:
+    """Only the last pipeline stage does. Its runner collects results before the draft, and calls `wait_for_save` after it."""
+    if config.speculative_config is None:
+        return False
+    parallel = config.parallel_config
+    ranks_per_stage = parallel.world_size // parallel.pipeline_parallel_size
+    return bool(parallel.rank >= parallel.world_size - ranks_per_stage)
+
+
 class RunnerHooks(Hooks):
-    """The hooks of one rank, called by vLLM's `ActiveKVConnector`."""
+    """The hooks of one rank, called by vLLM's `ActiveKVConnector`. `tests/runner` compares their order with the real runner's."""
 
     def __init__(self, connector: Any, config: Any, caches: dict[str, Any]) -> None:
         from vllm.v1.worker.gpu import kv_connector
@@ -77,13 +89,15 @@ class RunnerHooks(Hooks):
         super().__init__(_Interleaved(connector))
         with mock.patch.object(kv_connector, "get_kv_transfer_group", return_value=self._connector):
             self._runner = active_connector(config, caches)
+        self._drafts = _runs_a_draft(config)
         if compat.WORKS_DURING_STEPS:
             self.polls = self._runner._polls  # noqa: SLF001 - vLLM's decision has no public name
             connector.on_kv_cache_ready()
 
     def step(self, output: Any, metadata: Any, forward: Action, before_collect: Action) -> Results:
         self.poll()
-        self._connector.forward, self._connector.before_collect = forward, before_collect
+        self._connector.forward = forward
+        self._connector.before_collect = before_collect
         output, take = copy(output), None
         output.kv_connector_metadata = metadata
         if compat.RELEASE >= (0, 36):  # before, `pre_forward` called this hook
@@ -94,7 +108,10 @@ class RunnerHooks(Hooks):
             if forward_context.is_forward_context_available():  # what follows gets a context without a batch
                 forward_context.get_forward_context().attn_metadata = None
             take = self._runner.transfer_results_taker() if self.polls else None
-            answer = SimpleNamespace(kv_connector_output=self._runner.post_forward(output.finished_req_ids))
+            collected = self._runner.post_forward(output.finished_req_ids, defer_finalize=self._drafts)
+            if self._drafts:
+                self._runner.finalize_step()
+            answer = SimpleNamespace(kv_connector_output=collected)
         else:
             answer = self._runner.no_forward(output)
 

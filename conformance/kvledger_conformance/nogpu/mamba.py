@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from vllm import _cpu_ops
 from vllm.model_executor.layers.mamba.checkpoint import MambaPrefillCheckpointExporter
 from vllm.v1.attention.backends.utils import NULL_BLOCK_ID
 
-_OPERATORS = torch.ops._C  # noqa: SLF001 - the name of vLLM's operators
-_compiled_scan = _OPERATORS.mamba_chunk_scan_fwd_cpu
+_compiled_scan = torch.ops._C.mamba_chunk_scan_fwd_cpu  # noqa: SLF001 - the name of vLLM's operators
 
 
 def scan(
@@ -63,5 +63,6 @@ def export(
             recurrent_state[block] = recurrent_checkpoint[recurrent_rows[row]]
 
 
-_OPERATORS.mamba_chunk_scan_fwd_cpu = scan
+# Not in `torch.ops`: PyTorch's compiler cannot be imported if a plain function stands there, and a draft model imports it.
+_cpu_ops.mamba_chunk_scan_fwd_cpu = scan
 MambaPrefillCheckpointExporter.export = export

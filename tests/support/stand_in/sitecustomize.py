@@ -19,6 +19,7 @@ MODULES = (
     "harness.chaos_engine",
     "vllm.",
     "tests.e2e.",
+    "tests.runner.engine",
 )
 """The beginnings of the modules that run an engine. vLLM starts its other processes through `multiprocessing`."""
 
