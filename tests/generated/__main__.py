@@ -32,6 +32,7 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=5)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--model", choices=MODELS, metavar="NAME")
+    parser.add_argument("--without-local-cache", action="store_true")
     parser.add_argument("--keep-going", action="store_true")
     parser.add_argument("--shrink", type=float, metavar="SECONDS")
     parser.add_argument("--replay", type=json.loads, metavar="JSON")
@@ -61,6 +62,8 @@ def features(setup: Setup) -> list[str]:
     names += [f"settings: {name}={value}" for name, value in setup.settings.items()]
     if not setup.second_looks_up:
         names.append("settings: no lookups on one engine")
+    if setup.second_caches:
+        names.append("flags: prefix caching on one engine")
     if setup.full_store:
         names.append("store: full of old objects")
     if setup.tier:
@@ -96,11 +99,12 @@ def work(options: argparse.Namespace) -> Iterator[tuple[Setup, dict[str, Any]]]:
         return
     print(f"seed {options.seed}", flush=True)
     deadline = time.monotonic() + 60 * options.minutes
+    setups = draws.setups(options.model, without_local_cache=options.without_local_cache)
     for number in itertools.count():
         if (left_s := deadline - time.monotonic()) <= 0:
             return
         seed = f"{options.seed} {number}"
-        yield draws.example(draws.setups(options.model), seed), {"seed": seed, "limit_s": min(left_s, SETUP_LIMIT_S)}
+        yield draws.example(setups, seed), {"seed": seed, "limit_s": min(left_s, SETUP_LIMIT_S)}
 
 
 def run(trials: Trials, options: argparse.Namespace) -> dict[str, Any]:

@@ -33,7 +33,7 @@ Contents = dict[bytes, tuple[int, int, numpy.ndarray, int]]
 class Audit:
     def __init__(self, model: Model, keys: KeySpace) -> None:
         self._model, self._keys = model, keys
-        self._ranks = start_ranks(model)
+        self._ranks = start_ranks(model, instance_id="audit")
         self._job_ids = itertools.count(1)
         self._adapters = Adapters()
         self._jobs: dict[tuple[int, int], Job] = {}
@@ -41,6 +41,8 @@ class Audit:
         self._epochs = {"": 0}
         self._salts: dict[bytes, int] = {}
         """Both have the checksums of `Weights`."""
+        self._salts_for_files: dict[int, set[bytes]] = defaultdict(set)
+        """By adapter. After a reset, an engine may name an adapter with files by its content in the ranks."""
 
     def note(self, number: int, engine: Engine, output: SchedulerOutput) -> None:
         """Notes the blocks that a step tells its ranks to save."""
@@ -54,9 +56,12 @@ class Audit:
         for job in plan.jobs:
             self._epochs.setdefault(job.epoch, weights.model)
         for new in output.scheduled_new_reqs:
-            has_tensors = new.lora_request and new.lora_request.lora_int_id == TENSOR_ADAPTER
-            if has_tensors and (salt := side.adapters.salt(new.lora_request)):
+            if not (salt := side.adapters.salt(new.lora_request)):
+                continue
+            if new.lora_request.lora_int_id == TENSOR_ADAPTER:
                 self._salts.setdefault(salt, weights.adapters[TENSOR_ADAPTER])
+            else:
+                self._salts_for_files[new.lora_request.lora_int_id].add(salt)
 
     def check(self, clients: list[Client], *, may_refuse: Container[int], may_lose: bool) -> int:
         """Returns the number of blocks that were saved since the last check. The engines must be idle.
@@ -78,8 +83,10 @@ class Audit:
     def _contents(self, clients: list[Client]) -> Contents:
         contents: Contents = {}
         for turn, client in enumerate(clients):
-            has_tensors = client.turn.adapter == TENSOR_ADAPTER
-            salts = self._salts if has_tensors else {self._adapters.salt(client.request.lora_request): 0}
+            salts = self._salts
+            if client.turn.adapter != TENSOR_ADAPTER:
+                of_files = self._adapters.salt(client.request.lora_request)
+                salts = dict.fromkeys([of_files, *self._salts_for_files[client.turn.adapter]], 0)
             for salt, adapter in salts.items():
                 for block_hash, (stop, digests) in client.contents.items():
                     name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash

@@ -150,12 +150,15 @@ def family_of(model: str) -> str:
 
 
 @st.composite
-def deployments(draw: st.DrawFn, model: str | None) -> Deployment:
-    rare = draw(st.sampled_from(RARE_RECIPES)) if model is None and draw(chance(0.15)) else None
+def deployments(draw: st.DrawFn, model: str | None, *, has_states: bool = True) -> Deployment:
+    rare_recipes = [one for one in RARE_RECIPES if has_states or family_of(one.model) != "recurrent state"]
+    rare = draw(st.sampled_from(rare_recipes)) if model is None and draw(chance(0.15)) else None
     if rare:
         model = rare.model
     elif model is None:
-        family = draw(weighted({"full attention": 4, "chunks": 1, "sliding windows": 6, "recurrent state": 8}))
+        family = draw(
+            weighted({"full attention": 4, "chunks": 1, "sliding windows": 6, "recurrent state": 8 * has_states})
+        )
         model = draw(st.sampled_from([name for name in MODELS if family_of(name) == family]))
     config = _text_config(model)
     recipes = [recipe for recipe in RECIPES if recipe.model == model and not recipe.state_type]
@@ -258,8 +261,8 @@ def flags(draw: st.DrawFn, deployment: Deployment) -> dict[str, Any]:
 
 
 @st.composite
-def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
-    deployment = draw(deployments(model))
+def setups(draw: st.DrawFn, model: str | None = None, *, without_local_cache: bool = False) -> Setup:
+    deployment = draw(deployments(model, has_states=not without_local_cache))
     settings = draw(some_of(SETTINGS))
     if settings.keys() & {"secret_file", "compression", "disk_dir"}:  # these need staging memory and checksums
         settings.pop("transfer_mode", None)
@@ -297,6 +300,11 @@ def setups(draw: st.DrawFn, model: str | None = None) -> Setup:
             drawn_flags["max_loras"] = TENSOR_ADAPTER
         setup = dataclasses.replace(setup, flags=drawn_flags, settings=settings, trains=True, packed=draw(chance(0.15)))
         setup = dataclasses.replace(setup, in_program=draw(chance(0.5)))
+    # Without the prefix cache, kvledger uses the store only with chunked prefill and without recurrent state.
+    if family_of(deployment.model) != "recurrent state" and (without_local_cache or draw(chance(0.25))):
+        drawn_flags.pop("enable_chunked_prefill", None)
+        drawn_flags["enable_prefix_caching"] = False
+        setup = dataclasses.replace(setup, flags=drawn_flags, second_caches=draw(chance(0.3)))
     return setup
 
 

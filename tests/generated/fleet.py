@@ -17,7 +17,7 @@ from tests.generated.audit import Audit
 from tests.generated.ballast import Ballast
 from tests.generated.client import MOMENTS, Client
 from tests.generated.incidents import Incidents
-from tests.generated.inputs import start_engine
+from tests.generated.inputs import start_engine, with_prefix_caching
 from tests.generated.lines import unmeasured
 from tests.generated.lower_tier import LowerTier
 from tests.generated.pool import Pool
@@ -83,8 +83,8 @@ class Fleet:
         disk_dir = setup.settings.get("disk_dir")
         self._ballast = Ballast(disk_dir and folder / disk_dir, wanted=setup.full_store)
         with mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()):  # this engine copies as if beside a GPU
-            first = self._start(connector_config(setup, folder, 0))
-        self._engines = [first, self._start(connector_config(setup, folder, 1))]
+            first = self._start(0, folder)
+        self._engines = [first, self._start(1, folder)]
         self._pools = [Pool(engine) for engine in self._engines]
         self._prefills = [Prefills(engine) for engine in self._engines]
         record_dir = setup.settings.get("record_dir")
@@ -107,8 +107,9 @@ class Fleet:
         self._old_faults = [Counter(), Counter()]
         self._declined = [0, 0]
 
-    def _start(self, connector: KVTransferConfig) -> Engine:
-        engine = start_engine(self._model.with_connector(connector))
+    def _start(self, number: int, folder: Path) -> Engine:
+        model = with_prefix_caching(self._model) if self._setup.caches(number) else self._model
+        engine = start_engine(model.with_connector(connector_config(self._setup, folder, number)))
         for manager in engine.scheduler.kv_cache_manager.coordinator.single_type_managers:
             if self._setup.defers_window_hits and isinstance(manager, SlidingWindowManager):
                 manager.same_step_hits = False

@@ -1,5 +1,7 @@
 """Makes vLLM's request from a turn, as the front end does. The pictures have no pixels, and the adapters have one tensor."""
 
+import copy
+import dataclasses
 import functools
 import itertools
 from collections.abc import Callable
@@ -37,6 +39,13 @@ def start_engine(model: Model) -> Engine:
     engine.scheduler.max_num_encoder_input_tokens = config.max_num_encoder_input_tokens
     engine.scheduler.encoder_cache_manager = EncoderCacheManager(config.encoder_cache_size)
     return engine
+
+
+def with_prefix_caching(model: Model) -> Model:
+    config = copy.copy(model.config)
+    config.cache_config = copy.copy(config.cache_config)
+    config.cache_config.enable_prefix_caching = True
+    return dataclasses.replace(model, config=config, later_stages=tuple(map(with_prefix_caching, model.later_stages)))
 
 
 def make_request(

@@ -1,4 +1,4 @@
-"""What a request must hit. One engine without a connector, and with a large cache, gets the fleet's requests.
+"""What a request must hit. One engine without a connector, and with a large prefix cache, gets the fleet's requests.
 
 That engine also checks the marks of its own hits, which is the control for the marks.
 """
@@ -10,7 +10,7 @@ from collections import defaultdict
 from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
 
 from tests.generated.client import Client
-from tests.generated.inputs import make_request, start_engine
+from tests.generated.inputs import make_request, start_engine, with_prefix_caching
 from tests.generated.pool import Pool
 from tests.generated.story import Finding, Setup, Text, Turn, is_picture
 from tests.published.engine import SAMPLED_TOKEN
@@ -42,7 +42,7 @@ def _has_copies(model: Model) -> bool:
 class Reference:
     def __init__(self, model: Model, setup: Setup) -> None:
         self._model, self._setup = model, setup
-        self._engine = start_engine(model.with_connector(None))
+        self._engine = start_engine(with_prefix_caching(model).with_connector(None))
         self._pool = Pool(self._engine)
         self._saves_answers = setup.settings.get("save_decode_cache", False)
         self._checks_copies = setup.settings.get("store_copies_once", True) and any(map(_has_copies, model.stages))
@@ -133,7 +133,7 @@ class Reference:
             if client.request.num_preemptions and block.block_hash_num_tokens > client.turn.prompt:
                 return False  # vLLM may have cached this state only while it gave the request's blocks away
             is_computed = block.block_hash_num_tokens > client.answer.hit_tokens and not any(client.sibling_loads)
-            return is_computed and block.block_hash in client.pool.cached
+            return is_computed and self._has_chosen(client, twin, block)
 
         for number, block in self._pool.released.items():
             if block.block_hash is None or block.block_hash in self._kept:
@@ -144,6 +144,14 @@ class Reference:
                 self._pool.evict([number])
         if self._saves_answers and (first, last) == (0, math.inf):
             self._note_answer(client)
+
+    def _has_chosen(self, client: Client, twin: Client, block: KVCacheBlock) -> bool:
+        """Whether the client's engine, too, has chosen to keep this state or window of the reference."""
+        if self._setup.caches(client.turn.engine):
+            return block.block_hash in client.pool.cached
+        # The engine's blocks have no hashes. But which windows vLLM caches depends only on the prompt and its fork.
+        has_same_fork = twin.request.shared_prefix_boundary in (0, client.request.shared_prefix_boundary)
+        return has_same_fork and not client.turn.streams
 
     def _is_cached_late(self, turn: Turn, block: KVCacheBlock) -> bool:
         """vLLM caches an answer's state when it frees the request, and kvledger waits only for the next schedule."""

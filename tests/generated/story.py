@@ -29,6 +29,8 @@ class Setup:
     """Settings of kvledger. `disk_dir`, `record_dir` and `secret_file` are relative to a temporary folder."""
     roles: tuple[str, str] = ("kv_both", "kv_both")
     second_looks_up: bool = True
+    second_caches: bool = False
+    """The second engine has vLLM's prefix cache, although `flags` switch it off."""
     sibling: str | None = None
     """Where a second connector stands under MultiConnector: "first" or "last"."""
     full_store: bool = False
@@ -65,6 +67,9 @@ class Setup:
     def uses_store(self, engine: int) -> bool:
         saves = self.roles[engine] != "kv_consumer" or self.settings.get("save_decode_cache", False)
         return saves or self.looks_up(engine)
+
+    def caches(self, engine: int) -> bool:
+        return self.flags.get("enable_prefix_caching", True) or (engine == 1 and self.second_caches)
 
     def looks_up(self, engine: int) -> bool:
         return engine == 0 or self.second_looks_up

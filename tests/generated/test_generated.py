@@ -17,6 +17,7 @@ from tests.support.releases import since
 pytestmark = since(36)
 FOUND = tomllib.loads(Path(__file__).with_name("found.toml").read_text(encoding="utf-8"))
 SETUPS = 4
+STORIES = [pytest.param(name, marks=[pytest.mark.deep] if FOUND[name].get("nightly") else []) for name in FOUND]
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +62,7 @@ def test_a_hit_from_an_emptied_memory_is_demanded_of_the_lower_tier(trials, tier
         assert report["counts"][f"hits: demanded of the {tier}"] == 1
 
 
-@pytest.mark.parametrize("name", FOUND)
+@pytest.mark.parametrize("name", STORIES)
 def test_a_story_that_once_failed_passes(replay, name):
     finding = replay(name)
     assert finding is None, f"{finding['rule']}: {finding['details']}"

@@ -12,6 +12,7 @@ from tests.support.releases import since
 
 FIELD_OF_FLAG = {"scheduling_policy": "policy"}
 DRAWN_WITH_THE_DEPLOYMENT = {"block_size", "cache_dtype"}
+DRAWN_WITH_THE_SETUP = {"enable_prefix_caching"}
 PROGRAM = '''
 class Pool:
     def __init__(self):
@@ -64,6 +65,6 @@ def test_each_field_of_the_scheduler_and_the_cache_is_drawn_or_has_a_reason():
     fields = {field.name for config in (SchedulerConfig, CacheConfig) for field in dataclasses.fields(config)}
     drawn = {FIELD_OF_FLAG.get(flag, flag) for recipe in RECIPES for flag in draws.flag_choices(recipe)}
     listed = {name for entry in share.LEFT_OUT["fields"] for name in entry["names"].split()}
-    assert fields - drawn - DRAWN_WITH_THE_DEPLOYMENT == listed, (
+    assert fields - drawn - DRAWN_WITH_THE_DEPLOYMENT - DRAWN_WITH_THE_SETUP == listed, (
         "draw the field in draws.py, or list it in left_out.toml"
     )

@@ -13,6 +13,7 @@ from kvledger.scheduler.confirmed import TAKEN_BACK, ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
+from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.vllm_glue import reach
 from kvledger.worker.memory.nan_check import NanCheck
@@ -210,6 +211,16 @@ def failed_step():
     return mock.patch.object(ConfirmedBlocks, "_fail", trust_forward)
 
 
+def only_cached_windows():
+    """Only those blocks of a window are saved that vLLM has cached. Without the local prefix cache, these are none."""
+
+    def without_windows(_self, plan, _request, tables):
+        windows = {group.index for group in plan.groups if group.window is not None}
+        return [[NO_BLOCK] * len(table) if group in windows else table for group, table in enumerate(tables)]
+
+    return mock.patch.object(NoLocalCache, "reachable", without_windows)
+
+
 def never_again():
     """An engine without lookups never learns that the store has lost a popular prompt."""
     return mock.patch.object(Hits, "recheck")
@@ -246,6 +257,7 @@ TWINS = {
         saved_nan,
         taken_back_step,
         failed_step,
+        only_cached_windows,
         never_again,
         dropped_token,
     )
