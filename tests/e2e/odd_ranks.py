@@ -6,6 +6,7 @@ import torch
 from vllm.v1.worker.cpu_worker import CPUWorker
 
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.settings.place import HostId
 
 
 class EditsAnOverride(CPUWorker):
@@ -13,6 +14,15 @@ class EditsAnOverride(CPUWorker):
         super().load_model(**options)
         if self.rank == 1:
             self.model_config.hf_overrides["rope_scaling"]["only_here"] = True
+
+
+class IsOnAnotherHost(CPUWorker):
+    """The host is simulated: only its name and its network's id differ."""
+
+    def initialize_from_config(self, kv_cache_config):
+        place = HostId("beta", "another") if self.rank == 1 else HostId.here()
+        with mock.patch.object(HostId, "here", return_value=place):
+            super().initialize_from_config(kv_cache_config)
 
 
 class HasAForeignCache(CPUWorker):

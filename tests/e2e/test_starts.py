@@ -134,12 +134,13 @@ def test_an_engine_whose_kv_cannot_be_stored_answers_as_plain_vllm_and_starts_no
     assert not (tmp_path / "store").exists()
 
 
-def test_an_obstacle_on_one_rank_takes_the_whole_engine_off_the_store(run, tmp_path):
+@pytest.mark.parametrize(("worker", "cause"), [("HasAForeignCache", "foreign"), ("IsOnAnotherHost", "MOONCAKE_MASTER")])
+def test_an_obstacle_on_one_rank_takes_the_whole_engine_off_the_store(run, tmp_path, worker, cause):
     model, ranks = save_qwen3(tmp_path / "model"), {"tensor_parallel_size": 2}
     plain = run(model)
-    found = run(model, AS_CHILD, worker_cls="tests.e2e.odd_ranks.HasAForeignCache", **ranks)
+    found = run(model, AS_CHILD, worker_cls=f"tests.e2e.odd_ranks.{worker}", **ranks)
     [warning] = [line for line in found["log"].splitlines() if WITHOUT_STORE in line]
-    assert "foreign" in warning
+    assert cause in warning
     assert found["hit_tokens"] == 0, "the first engine has saved this prompt"
     assert same_numbers(found, plain)
 

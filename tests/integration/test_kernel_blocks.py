@@ -1,7 +1,6 @@
-"""An engine whose blocks vLLM has split without notice does not start."""
+"""An engine whose blocks vLLM has split without notice does not use the store."""
 
 from kvledger_conformance.engine import compat
-from tests.unit.refusals import refuses
 
 
 def test_a_rank_compares_its_tensors_with_the_namespace(engines, monkeypatch):
@@ -12,5 +11,5 @@ def test_a_rank_compares_its_tensors_with_the_namespace(engines, monkeypatch):
 
     whole = compat.layer_view
     monkeypatch.setattr(compat, "layer_view", split)
-    with refuses("kv_caches['layer0']", "kernel blocks of 2 tokens"):
-        engines(heads=2, share_tp="off")
+    rank = engines(heads=2, share_tp="off").ranks[0].connector
+    assert "kv_caches['layer0'] = 'kernel blocks of 2 tokens'" in rank.snapshot()["without_store"]
