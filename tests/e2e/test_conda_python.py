@@ -74,5 +74,6 @@ def test_plan_works_without_a_temporary_directory(python, variables, tmp_path):
     request = {"input_length": 1024, "output_length": 1, "hash_ids": [1, 2]}
     trace = tmp_path / "trace.jsonl"
     trace.write_text("".join(json.dumps(request | {"timestamp": 1000 * second}) + "\n" for second in range(2)))
-    program = f"import runpy, tempfile; tempfile.tempdir = {str(tmp_path / 'missing')!r}; runpy.run_module('kvledger', run_name='__main__')"
+    missing = str(tmp_path / "missing")
+    program = f"import tempfile; tempfile.tempdir = {missing!r}; from kvledger.cli.app import main; main()"
     assert "2 requests" in output_of([python, "-c", program, "plan", str(trace), "--model", "Llama 70B"], variables)

@@ -75,7 +75,7 @@ def _group(tensors: Sequence[torch.Tensor]) -> list[_Aliases]:
 
 
 def _read_on_host(groups: Sequence[_Aliases]) -> dict[int, bytes]:
-    digests = {}
+    digests: dict[int, bytes] = {}
     for values, headers in groups:
         hashes = {header: xxhash.xxh3_128(header) for header in headers.values()}
         for piece in _pieces(values):
@@ -100,7 +100,7 @@ def _read_on_device(groups: Sequence[_Aliases]) -> dict[int, bytes]:
                     yield rows
 
     sums = _to_host(launch())
-    digests = {}
+    digests: dict[int, bytes] = {}
     for aliases, rows in zip(groups, sums.split(counts), strict=True):
         data = rows.numpy().tobytes()
         digests |= {position: xxhash.xxh3_128_digest(header + data) for position, header in aliases.headers.items()}
