@@ -10,7 +10,7 @@ from tests.runner.emulated.install import TRITON_ATTENTION
 from tests.runner.hooks import real_orders, simulated_orders
 from tests.support.releases import since
 
-pytestmark = since(36)
+pytestmark = [since(36), pytest.mark.timeout(1800)]  # the interpreter needs minutes for a hybrid model with a draft
 
 TOLERANCE = 2e-4
 """Of a log probability in float32. A hit or another batch changes only the rounding."""
