@@ -29,8 +29,11 @@ def python():
 
 @pytest.fixture
 def variables(environment):
-    """`--vllm` and `--mooncake` put packages for another Python on the path."""
-    return environment | {"PYTHONPATH": "", "KVLEDGER_GLOBAL_SEGMENT_SIZE": "256MiB"}
+    return environment | {
+        "KVLEDGER_GLOBAL_SEGMENT_SIZE": "256MiB",
+        "PYTHONPATH": "",  # `--mooncake` puts packages for another Python there
+        "PYTHONDONTWRITEBYTECODE": "",  # or each process would compile vLLM again
+    }
 
 
 def output_of(command, variables):
