@@ -5,6 +5,7 @@ what they have found, and decides for the whole engine: which namespace it has, 
 """
 
 import dataclasses
+import gc
 import itertools
 import logging
 import os
@@ -165,7 +166,7 @@ class Sides:
             self._size_store(given)
             self._build_scheduler(self._engine_core)
         else:
-            self._build_rank()
+            self.rank = self._make_rank()
 
     def _find_facts(self) -> dict[str, Any]:
         """A scheduler without vLLM's engine cannot ask its ranks. It then reads its own configuration, as a rank does."""
@@ -210,9 +211,11 @@ class Sides:
         if self.rank is not None and self._facts and facts and fingerprint(facts) != fingerprint(self._facts):
             self._facts = facts
             self.rank.close()
+            self.rank = None
+            gc.collect()  # the closed side's staging memory is in reference cycles
             with self._lines.once():
                 self.keys = self._build_keys()
-                self._build_rank()
+                self.rank = self._make_rank()
             if self._kv_caches is not None:
                 with torch.inference_mode():  # vLLM may have allocated the cache in this mode
                     self.register(self.rank, self._kv_caches)
@@ -291,9 +294,9 @@ class Sides:
         self.scheduler.hears_of_outputs = True
         bind_engine(self.scheduler, self._vllm_config, engine_core)
 
-    def _build_rank(self) -> None:
+    def _make_rank(self) -> RankSide:
         parts = self._parts
-        self.rank = make_rank_side(
+        return make_rank_side(
             self._vllm_config,
             self.settings,
             self._plan,
