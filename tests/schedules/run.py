@@ -216,6 +216,7 @@ class Run:
         yield around(CopyLoop, "copy", self._slow_copy)
         yield around(CacheLayout, "scatter", self._slow_copy)
         yield around(CacheLayout, "gather", self._slow_copy)
+        yield around(CacheLayout, "clear", self._slow_clear)
         yield around(Faults, "record", self._fault)
         yield around(Faults, "raised", self._raised)
         if self.mode == "as on a GPU":
@@ -238,6 +239,10 @@ class Run:
         if result is not None and self.rng.random() < self.store.odds / 4:
             raise CopyError
         return result
+
+    def _slow_clear(self, real, blocks):
+        for block in blocks:
+            self._slow_copy(real, [block])
 
     # -- checks while the threads run ----------------------------------------------
 
