@@ -108,7 +108,9 @@ class RankWatch:
     def _bind(self, bind, plan):
         for job in plan.jobs:
             kind = "save" if job.kind is Kind.STORE else "early load" if job.job_id in plan.early_loads else "load"
-            self._log.add("job", job=job.job_id, kind=kind, blocks=job.block_ids)
+            # A request goes on writing into the later slots of a partly filled block, and no hit uses these slots.
+            whole_blocks = [block for position, block in enumerate(job.block_ids) if position not in job.partial]
+            self._log.add("job", job=job.job_id, kind=kind, blocks=whole_blocks)
             if job.kind is Kind.LOAD and job.reply_to.startswith(LOSES_AN_OBJECT):
                 keys = self._side.threads.save.context.objects.object_keys(job)
                 self._side._client.remove(keys[-1:])
