@@ -29,7 +29,7 @@ def connector_of(side: RankSide) -> MooncakeLedgerConnector:
     """The real hooks in front of this rank."""
     with (
         mock.patch.object(KVConnectorBase_V1, "__init__", return_value=None),
-        mock.patch("kvledger.connector.Sides", return_value=SimpleNamespace(rank=side)),
+        mock.patch("kvledger.connector.Sides", return_value=SimpleNamespace(rank=side, obstacle=None)),
     ):
         return MooncakeLedgerConnector(None, KVConnectorRole.WORKER, None)
 
