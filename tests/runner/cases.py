@@ -52,7 +52,7 @@ CASES = {
     "two ranks": Case("hybrid", 18, {"tensor_parallel_size": 2}),
     "sliding windows": Case("windows", 32),
     "draft": Case("llama", 12, has_eagle=True, scenes=(*USUAL_SCENES, "hit_behind_a_request")),
-    "hybrid with a draft": Case("repeating-hybrid", 12, {"speculative_config": NGRAM}),
+    "hybrid with a draft": Case("repeating-hybrid", 14, {"speculative_config": NGRAM}),
     "streaming input": Case("llama", 14, scenes=("streaming_input",)),
     "priorities": Case("llama", 14, {"scheduling_policy": "priority"}, scenes=("priorities",)),
     "pause": Case("llama", 14, has_eagle=True, scenes=("pause",)),
