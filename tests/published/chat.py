@@ -75,6 +75,8 @@ def _built(deployment: Deployment, recipe: Recipe, connector: str) -> Iterator[M
             "VLLM_USE_RUST_FRONTEND", None
         )  # no front end runs, so kvledger need not open a port for metrics
         whole = KVTransferConfig(**recipe.with_connector(connector))
+        if connector == NAME:  # the step of the migration guide; otherwise kvledger refuses a MultiConnector
+            whole.kv_load_failure_policy = "recompute"
         model = build_model(
             deployment, Path(folder), few_layers=True, kv_transfer_config=whole, **recipe.simulated_flags
         )
