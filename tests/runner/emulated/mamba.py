@@ -1,6 +1,6 @@
 """Gives Mamba-2 layers the Triton kernels that update their states on a GPU.
 
-The kernels for CPUs are much faster here, but they answer wrongly with draft tokens, also without a connector.
+The kernels for CPUs are much faster here, but with draft tokens their answers differ between engines, even without a hit.
 """
 
 import importlib.util
