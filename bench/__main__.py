@@ -25,7 +25,7 @@ from kvledger.sizing.reading import TraceError
 
 BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",
-    "burst": "scheduler CPU and metadata of 10 to 1,000 requests that arrive in one step",
+    "burst": "new requests with lookups: CPU time of the whole scheduler, and the wait of 10 to 1,000 requests",
     "scale": "scheduler CPU with 10,000 requests, a million tokens, 64 ranks",
     "transfer": "speed and CPU time of hits and saves: each connector with its defaults, and both on a remote store",
     "busy": "16 clients with hits: requests per second and first token; also with a store that is too slow",

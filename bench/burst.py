@@ -1,73 +1,151 @@
-"""What a connector costs when many requests arrive in one step."""
+"""What new requests cost the scheduler, with each connector's defaults: every prompt is looked up in a real store."""
 
-import contextlib
 import gc
+import itertools
+import pickle
+import re
+import threading
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Any, NamedTuple
 
-from bench.connectors import on_new_store, on_store
+from bench.connectors import by_default
 from bench.engine import BOUND_S, BenchEngine
-from bench.harness import SIDES, Findings, Options, Row, Samples, alternating
+from bench.harness import IN_TREE, KVLEDGER, RAW, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
-from bench.scheduler import first_steps, room_for
+from bench.scheduler import room_for
+from kvledger_conformance.engine import compat
 
-PROMPT_TOKENS = 512
+PROMPT_TOKENS, LONG_TOKENS = 512, 32_768
 REQUESTS = (1000, 100, 10)
 SPARE_BLOCKS = 34
 """kvledger pins at most half of the pool. In a smaller pool, kvledger would leave some prompts for later steps."""
+STORE_BYTES = 1 << 30
+STEP_S = 0.010
+"""A step sleeps so long, and other threads run meanwhile, as they do beside a GPU."""
+SHAPE = compat.Shape(
+    num_blocks=32_768, block_size=16, max_model_len=LONG_TOKENS + 16, max_num_seqs=256, max_num_batched_tokens=8192
+)
+LOOKUP_THREADS = {KVLEDGER: "lookup", IN_TREE: "MooncakeLookupClient|process_request"}
+"""The in-tree connector asks the store from a thread of its first rank."""
+
+
+class Load(NamedTuple):
+    """`together` requests arrive before each step, until all have arrived."""
+
+    title: str
+    requests: int
+    tokens: int
+    together: int
+
+
+LOADS = (
+    Load("a burst of 200 prompts of 512 tokens", 200, PROMPT_TOKENS, together=200),
+    Load("one prompt of 512 tokens in each step", 50, PROMPT_TOKENS, together=1),
+    Load("a prompt of 32,768 tokens", 1, LONG_TOKENS, together=1),
+)
 
 
 def run(options: Options) -> Findings:
-    """Rows for each number of requests, and for 100 requests that share the first half of their prompts."""
-    found, repetitions = Findings(), options.repetitions(9, 1)
+    numbers = itertools.count()
+    return Findings([samples.measure() for part in (_cpu_times, _waits) for samples in part(options, numbers)])
+
+
+def _engines(stack: ExitStack, shape: compat.Shape, step_s: float) -> dict[str, BenchEngine]:
+    """kvledger starts first, because it would follow the in-tree connector's variables to the wrong store."""
+
+    def forward(_tokens: int) -> None:
+        time.sleep(step_s)
+
+    engines = {RAW: BenchEngine(RAW, shape, forward)}
+    for side in (KVLEDGER, IN_TREE):
+        store = stack.enter_context(by_default(side, STORE_BYTES))
+        stack.enter_context(store.environment())
+        engines[side] = stack.enter_context(closing(BenchEngine(side, shape, forward, **store.settings)))
+        stack.enter_context(engines[side].as_rank())
     gc.freeze()  # as vLLM's engine does after its start
-    try:
-        with on_store():
-            for number, shared in [*((number, 0) for number in REQUESTS), (100, PROMPT_TOKENS // 2)]:
-                found.measures.extend(sample.measure() for sample in _measure(number, shared, repetitions))
-        found.measures.extend(sample.measure() for sample in _with_lookups(options))
-    finally:
-        gc.unfreeze()
-    return found
+    return engines
 
 
-def _measure(number: int, shared: int, repetitions: int) -> list[Samples]:
-    prefix = f", {shared} tokens shared" if shared else ""
-    title = f"{number:,} new requests without lookups{prefix}"
-    total = Samples(Row(f"{title}: scheduler CPU", "ms"))
-    whole = Samples(Row(f"{title}: whole step", "ms"))
-    shape = room_for(number, PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS)
-    for order in alternating(repetitions):
-        for side in order:
-            gc.collect()  # no side pays for the garbage of the other side
-            (first,) = first_steps(side, shape, PROMPT_TOKENS, 1, shared)
-            total.add(side, 1e3 * first.total_s)
-            whole.add(side, 1e3 * first.whole_s)
-    return [total, whole]
+def _cpu_times(options: Options, numbers: Iterator[int]) -> list[Samples]:
+    rows = []
+    with ExitStack() as stack:
+        engines = _engines(stack, SHAPE, STEP_S)
+        for engine in engines.values():
+            _pickle_metadata(engine.scheduler)
+            _cpu_seconds(engine, LOADS[1], numbers)  # the first requests start threads and open connections
+        for load in LOADS:
+            options.say(f"  {load.title}")
+            rows.append(samples := Samples(Row(f"CPU time for each new request: {load.title}", "ms")))
+            for order in alternating(options.repetitions(15, 1)):
+                for side in (*order, RAW):
+                    samples.add(side, 1e3 * _cpu_seconds(engines[side], load, numbers) / load.requests)
+    return rows
 
 
-def _with_lookups(options: Options) -> list[Samples]:
-    """With each connector's defaults, so every prompt is looked up in a real store. A burst misses, and then hits."""
-    numbers, rows, sent = REQUESTS[-1:] if options.quick else REQUESTS, [], 0
-    shape = room_for(max(numbers), PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS)
-    with on_new_store(2 << 30), contextlib.ExitStack() as stack:
-        engines = {side: stack.enter_context(contextlib.closing(BenchEngine(side, shape))) for side in SIDES}
-        for number in numbers:
-            options.say(f"  {number} requests with lookups")
-            title = f"{number:,} new requests with lookups"
+def _pickle_metadata(scheduler: Any) -> None:
+    """An engine sends the metadata of each step to its ranks."""
+    schedule = scheduler.schedule
+
+    def schedule_and_pickle() -> Any:
+        output = schedule()
+        pickle.dumps(output.kv_connector_metadata, pickle.HIGHEST_PROTOCOL)
+        return output
+
+    scheduler.schedule = schedule_and_pickle
+
+
+def _cpu_seconds(engine: BenchEngine, load: Load, numbers: Iterator[int]) -> float:
+    """Of vLLM's whole scheduler and the lookup threads, until the last save has ended. Nothing hits."""
+    waiting = [engine.request(prompt_of(next(numbers), load.tokens)) for _ in range(load.requests)]
+    gc.collect()  # no side pays for the garbage of another side
+    deadline, seconds = time.perf_counter() + BOUND_S, -_lookup_seconds(engine.side)
+    while waiting or engine.scheduler.has_requests():
+        if time.perf_counter() > deadline:
+            raise TimeoutError(f"{engine.side}: still busy after {BOUND_S:g} s")
+        begin = time.thread_time()
+        for request in waiting[: load.together]:
+            engine.scheduler.add_request(request)
+        seconds += time.thread_time() - begin
+        del waiting[: load.together]
+        seconds += engine.step().scheduler_cpu_s
+        if not engine.scheduler.has_unfinished_requests() and not waiting:
+            time.sleep(STEP_S)  # otherwise the speed of the last saves would decide the number of empty steps
+    return seconds + _lookup_seconds(engine.side)
+
+
+def _lookup_seconds(side: str) -> float:
+    """The CPU time of the side's lookup threads so far. Raises RuntimeError if a connector has no such thread."""
+    if side == RAW:
+        return 0.0
+    threads = [one.ident for one in threading.enumerate() if one.ident and re.search(LOOKUP_THREADS[side], one.name)]
+    if not threads:
+        raise RuntimeError(f"{side}: no thread is named {LOOKUP_THREADS[side]}; correct LOOKUP_THREADS")
+    return sum(time.clock_gettime(time.pthread_getcpuclockid(thread)) for thread in threads)
+
+
+def _waits(options: Options, numbers: Iterator[int]) -> list[Samples]:
+    """A burst that fits into one step misses, and then hits."""
+    counts, rows = REQUESTS[-1:] if options.quick else REQUESTS, []
+    with ExitStack() as stack:
+        engines = _engines(stack, room_for(max(counts), PROMPT_TOKENS, spare_blocks=SPARE_BLOCKS), 0.0)
+        for count in counts:
+            options.say(f"  {count} requests that miss, and then hit")
+            title = f"{count:,} new requests with lookups"
             misses = Samples(Row(f"{title}: all are scheduled", "ms"))
             hits = Samples(Row(f"{title} that hit: all are loaded and scheduled", "ms"))
             loaded = Samples(Row(f"{title} that hit: tokens loaded", "%", "higher"))
             rows += [misses, hits, loaded]
-            for order in alternating(options.repetitions(3 if number > 100 else 9, 1)):
-                prompts = [prompt_of(sent + i, PROMPT_TOKENS) for i in range(number)]
-                sent += number
+            for order in alternating(options.repetitions(3 if count > 100 else 9, 1)):
+                prompts = [prompt_of(next(numbers), PROMPT_TOKENS) for _ in range(count)]
                 for side in order:
                     engine = engines[side]
                     misses.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
                     engine.forget()
                     engine.hit_tokens.clear()
                     hits.add(side, 1e3 * _seconds_to_schedule(engine, prompts))
-                    loaded.add(side, 100 * sum(engine.hit_tokens.values()) / (number * PROMPT_TOKENS))
+                    loaded.add(side, 100 * sum(engine.hit_tokens.values()) / (count * PROMPT_TOKENS))
     return rows
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import EMPTY, IN_TREE, KVLEDGER, OFFLOADING
-from bench.stores import LONG_QUEUE, mooncake_variables
+from bench.stores import LONG_QUEUE, MOONCAKE_EVICTION, mooncake_variables
 from harness.cluster import Cluster, running_cluster
 from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger_conformance.engine import compat
@@ -37,6 +37,11 @@ def extra_config(side: str, **common: Any) -> dict[str, Any]:
     """`kv_connector_extra_config`: what both are given, and a port of its own for each in-tree engine."""
     own = {"lookup_rpc_port": next(_numbers)} if side == IN_TREE else {}
     return {**own, **common}
+
+
+def eviction_flags(side: str) -> Sequence[str]:
+    """For a master that serves only this side. kvledger's lower watermark would leave the in-tree connector less room."""
+    return MOONCAKE_EVICTION if side == IN_TREE else ()
 
 
 @contextlib.contextmanager
@@ -71,10 +76,11 @@ class Deployment:
 
 
 @contextlib.contextmanager
-def by_default(side: str) -> Iterator[Deployment]:
+def by_default(side: str, size: int | None = None) -> Iterator[Deployment]:
     """kvledger uses its local store. The in-tree connector needs a master, and keeps the memory in its rank."""
+    size = size or STORE_BYTES
     if side == KVLEDGER:
-        with tempfile.TemporaryDirectory(prefix="bench-") as folder, running_local_store(folder, STORE_BYTES) as store:
+        with tempfile.TemporaryDirectory(prefix="bench-") as folder, running_local_store(folder, size) as store:
             offline = partial(mock.patch.dict, os.environ, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1")
             yield Deployment(
                 store.master_address,
@@ -85,15 +91,15 @@ def by_default(side: str) -> Iterator[Deployment]:
             )
         return
     # `serving` freezes an engine while the others run, and the master must not forget that engine's memory meanwhile.
-    with new_cluster(owners=0, master_flags=["--client_ttl=600"]) as cluster:
-        in_rank = partial(on_store, cluster.master_address, mode="embedded", global_segment_size=STORE_BYTES)
+    with new_cluster(owners=0, master_flags=[*eviction_flags(side), "--client_ttl=600"]) as cluster:
+        in_rank = partial(on_store, cluster.master_address, mode="embedded", global_segment_size=size)
         yield Deployment(cluster.master_address, cluster.metrics_port, cluster.pids, in_rank)
 
 
 @contextlib.contextmanager
-def remote(_side: str) -> Iterator[Deployment]:
+def remote(side: str) -> Iterator[Deployment]:
     """The memory belongs to another process, and every byte crosses loopback TCP."""
-    with new_cluster(owners=1) as cluster:
+    with new_cluster(owners=1, master_flags=eviction_flags(side)) as cluster:
         yield Deployment(
             cluster.master_address, cluster.metrics_port, cluster.pids, partial(on_store, cluster.master_address)
         )

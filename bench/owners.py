@@ -6,7 +6,7 @@ from functools import partial
 import torch
 
 from bench import transfer
-from bench.connectors import Deployment, new_cluster, on_store
+from bench.connectors import Deployment, eviction_flags, new_cluster, on_store
 from bench.harness import IN_TREE, KVLEDGER, RAW, Findings, Options, Row, Samples, alternating
 
 OWNERS, OWNER_BYTES = 4, 1 << 30
@@ -25,7 +25,7 @@ def run(options: Options) -> Findings:
     }
     kept = Samples(Row(f"{title}: hits that stay when one owner stops", "%", better="higher"))
     with contextlib.ExitStack() as stack:
-        clusters = {side: stack.enter_context(new_cluster(OWNERS, OWNER_BYTES)) for side in SIDES}
+        clusters = {side: stack.enter_context(new_cluster(OWNERS, OWNER_BYTES, eviction_flags(side))) for side in SIDES}
         sites = {}
         for side, cluster in clusters.items():
             address, port = cluster.master_address, cluster.metrics_port

@@ -2,19 +2,19 @@
 
 import re
 import time
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 
 import torch
 from vllm.v1.request import Request
 
-from bench.connectors import on_new_store
+from bench.connectors import eviction_flags, new_cluster, on_new_store, on_store
 from bench.engine import BenchEngine
-from bench.harness import Curve, Findings, Options, Row, Samples, alternating
+from bench.harness import KVLEDGER, Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
-from kvledger.local_store.attachment import LocalStore, list_keys
+from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 
@@ -112,17 +112,28 @@ def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -
     stored: set[str] = set()
     outcome = Outcome()
     with (
-        on_new_store(scale.store_bytes) as store,
+        _own_store(side, scale.store_bytes) as metrics_port,
         installed(counted(MooncakeDistributedStore, stored)),
         closing(BenchEngine(side, shape, forward=lambda _: time.sleep(forward_s))) as engine,
     ):
         requests: list[Request] = []
         for end in _groups(scale.prompts, together):
             outcome.seconds += _serve(engine, requests, end)
-            outcome.hits.append(_present(store, requests[-scale.youngest :]))
+            outcome.hits.append(_present(metrics_port, requests[-scale.youngest :]))
     ours = [key for key in stored if MARK not in key]
     outcome.stored = 100 * len(ours) / scale.blocks
     return outcome
+
+
+@contextmanager
+def _own_store(side: str, size: int) -> Iterator[int]:
+    """The memory belongs to another process, and the master evicts as by the side's defaults. Gives its HTTP port."""
+    if side == KVLEDGER:
+        with on_new_store(size) as store:
+            yield store.metrics_port
+    else:
+        with new_cluster(1, size, eviction_flags(side)) as cluster, on_store(cluster.master_address):
+            yield cluster.metrics_port
 
 
 def _serve(engine: BenchEngine, requests: list[Request], end: int) -> float:
@@ -134,9 +145,9 @@ def _serve(engine: BenchEngine, requests: list[Request], end: int) -> float:
     return time.perf_counter() - begin
 
 
-def _present(store: LocalStore, requests: Sequence[Request]) -> float:
+def _present(metrics_port: int, requests: Sequence[Request]) -> float:
     """Percent of the requests' blocks that a lookup would find: the leading ones that are there."""
-    there = {found for key in list_keys(store.metrics_port) for found in _HASH.findall(key)}
+    there = {found for key in list_keys(metrics_port) for found in _HASH.findall(key)}
     blocks = found = 0
     for request in requests:
         names = [bytes(h).hex() for h in request.block_hashes[:PROMPT_BLOCKS]]

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import kvledger
-from bench.harness import Findings, Measure
+from bench.harness import Curve, Findings, Measure
 from bench.sections import OTHER, SECTIONS, Section, section_of
 
 FORMAT = 1
@@ -56,6 +56,13 @@ def write_json(path: Path, found: Findings) -> None:
     path.write_text(json.dumps(values, indent=2, ensure_ascii=False) + "\n")
 
 
+def read_json(path: Path) -> Findings:
+    """The reverse of `write_json`."""
+    values = json.loads(path.read_text())
+    measures, curves = [Measure(**one) for one in values["measures"]], [Curve(**one) for one in values["curves"]]
+    return Findings(measures, curves, values["configuration"], values.get("tables", []))
+
+
 def page(found: Findings) -> str:
     """All tables of a run: one section for each benchmark."""
     if found.tables and not found.curves:
@@ -64,7 +71,9 @@ def page(found: Findings) -> str:
     for section in (*SECTIONS, OTHER):
         measures = [measure for measure in found.measures if section_of(measure.name) is section]
         if measures:
-            parts += [f"## {section.heading}", section.sentence, table(section, measures)]
+            later = found.notes.get("later_runs", {}).get(section.benchmark)
+            sentence = f"{section.sentence} {_origin(later)}" if later else section.sentence
+            parts += [f"## {section.heading}", sentence, table(section, measures)]
     return "\n\n".join(parts)
 
 

@@ -1,10 +1,11 @@
-"""The folder that `--results` names. Only a run that has ended without a failure replaces earlier results."""
+"""The folder that `--results` names. A run that ends without a failure replaces the earlier results of its benchmarks."""
 
 import shutil
 from pathlib import Path
 
 from bench import report
 from bench.harness import Findings
+from bench.sections import section_of
 
 UNFINISHED = "unfinished"
 
@@ -23,9 +24,25 @@ class Results:
         """Returns the folder that has the figures of this run."""
         if found.notes["failed"]:
             return self._during_run
+        if self._during_run != self._folder:
+            found = _beside(report.read_json(self._folder / "result.json"), found)
         _write(self._folder, found)
         shutil.rmtree(self._folder / UNFINISHED, ignore_errors=True)
         return self._folder
+
+
+def _beside(earlier: Findings, found: Findings) -> Findings:
+    """Benchmarks that have not run keep their figures. `later_runs` then has the date and versions of those that have."""
+    names = found.notes.get("benchmarks", [])
+    if set(earlier.notes.get("benchmarks", [])) <= set(names):
+        return found
+    kept = [measure for measure in earlier.measures if section_of(measure.name).benchmark not in names]
+    curves = {curve.name: curve for curve in (*earlier.curves, *found.curves)}
+    notes = earlier.notes | {
+        "benchmarks": list(dict.fromkeys([*earlier.notes["benchmarks"], *names])),
+        "later_runs": earlier.notes.get("later_runs", {}) | dict.fromkeys(names, found.notes),
+    }
+    return Findings([*kept, *found.measures], list(curves.values()), notes, earlier.tables)
 
 
 def _write(folder: Path, found: Findings) -> None:

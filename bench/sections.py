@@ -19,6 +19,11 @@ class Section:
     reworded: dict[str, str] = field(default_factory=dict)
     """Parts of a name, and what the page shows instead. A name stands alone in result.json, so it repeats the heading."""
 
+    @property
+    def benchmark(self) -> str:
+        """The sentence begins with its name."""
+        return self.sentence.split("`")[1]
+
     def has(self, name: str) -> bool:
         """Whether the row of this name belongs here."""
         return re.match(self.names, name) is not None
@@ -62,8 +67,8 @@ SECTIONS = (
     ),
     Section(
         heading="Bursts of new requests",
-        sentence="`burst` measures the time for requests that arrive in the same step.",
-        names=r"[\d,]+ new requests ",
+        sentence="`burst` measures the CPU time of vLLM's whole scheduler and the lookup threads, and how long a burst waits.",
+        names=r"CPU time for each new request: |[\d,]+ new requests ",
         reworded={
             "new requests ": "requests ",
             " that hit: ": ": hits, ",

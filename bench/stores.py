@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,14 @@ from unittest import mock
 
 LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
 """With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers over TCP."""
+MOONCAKE_EVICTION = ("--eviction_high_watermark_ratio=0.9", "--eviction_ratio=0.05")
+"""The defaults of `mooncake_master`. The harness starts a master with kvledger's flags, and later flags override those."""
+
+
+def watermark_of(master_pid: int) -> float:
+    """The fill level from which a master of the harness evicts."""
+    command = Path(f"/proc/{master_pid}/cmdline").read_text()
+    return float(re.findall(r"--eviction_high_watermark_ratio=([\d.]+)", command)[-1])
 
 
 def mooncake_variables(folder: Path, address: str, **other: Any) -> dict[str, str]:

@@ -83,6 +83,7 @@ HEADLINES = {
     "one long hit from a store on TCP": "remote store, blocks of 2,048 KiB: one long hit",
 }
 """The rows of the comparison's table, and the measures of `./dev bench` that they show."""
+NOT_PUBLISHED = "No run of this benchmark is published.\n"
 REPLAYED_MODELS = ("llama", "kimi-k3")
 """A model with full attention, and a model with recurrent state."""
 REPLAY_COLUMNS = ("in-tree, memory", "kvledger, memory", "plan, endless store")
@@ -152,10 +153,25 @@ def speed_table() -> str:
     return "\n".join(lines) + "\n"
 
 
+def scheduler_table() -> str:
+    """The CPU times of `./dev bench burst`."""
+    result = json.loads((ROOT / "bench/results/result.json").read_text(encoding="utf-8"))
+    lines = [
+        "| CPU time for each new request | no connector | in-tree | kvledger | ratio (lowest–highest) |",
+        "| --- | ---: | ---: | ---: | ---: |",
+    ]
+    for one in result["measures"]:
+        group, _, load = one["name"].partition(": ")
+        if group == "CPU time for each new request":
+            times = " | ".join(f"{one[side]:.1f} ms" for side in ("raw", "in_tree", "kvledger"))
+            lines.append(f"| {load} | {times} | {one['ratio']:.2f} ({one['spread'][0]:.2f}–{one['spread'][1]:.2f}) |")
+    return "\n".join(lines) + "\n" if lines[2:] else NOT_PUBLISHED
+
+
 def result_tables(benchmark: str) -> str:
     """The published tables of a benchmark that has its own subfolder for results."""
     path = ROOT / "bench" / "results" / benchmark / "result.md"
-    return path.read_text(encoding="utf-8") if path.exists() else "No run of this benchmark is published.\n"
+    return path.read_text(encoding="utf-8") if path.exists() else NOT_PUBLISHED
 
 
 HIT_SIDES = ("kvledger", "0.6.0", "in-tree", "vLLM's offloading")
@@ -227,6 +243,7 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     ("reference/comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
     ("reference/comparison.md", "hits", hits_table),
     ("reference/comparison.md", "speed", speed_table),
+    ("reference/comparison.md", "scheduler", scheduler_table),
     ("reference/comparison.md", "peers", functools.partial(result_tables, "peers")),
     ("internals/protocol.md", "RANK_LIFE", lambda: life_diagram(Life.QUEUED, RANK_LIFE)),
     ("internals/protocol.md", "LOAD_LIFE", lambda: life_diagram(Load.NONE, LOAD_LIFE)),

@@ -24,6 +24,7 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.node.gpu import Event, Timetable, sleep_until
 from bench.node.models import Model
 from bench.scheduler import WithoutModel
+from bench.stores import MOONCAKE_EVICTION
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.local_store.attachment import running_local_store
@@ -110,7 +111,9 @@ class Node(WithoutModel):
 
     def _start_store(self, stack: ExitStack, ranks: int, store_bytes: int) -> dict[str, Any]:
         if self.side == IN_TREE:
-            self.master_address = stack.enter_context(new_cluster(owners=0)).master_address
+            self.master_address = stack.enter_context(
+                new_cluster(owners=0, master_flags=MOONCAKE_EVICTION)
+            ).master_address
             stack.enter_context(
                 on_store(self.master_address, mode="embedded", global_segment_size=store_bytes // ranks)
             )

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.peers import lmcache_environment
-from bench.stores import mooncake_variables, offloading_settings
+from bench.stores import MOONCAKE_EVICTION, mooncake_variables, offloading_settings
 from harness.children import end_session, start_session
 from harness.cluster import running_cluster
 from harness.serving import NAME, Served, free_port, running
@@ -83,7 +83,7 @@ def kvledger(setup: Setup) -> Iterator[Served]:
 def in_tree(setup: Setup) -> Iterator[Served]:
     """vLLM's `MooncakeStoreConnector` with a master. The rank holds the store's memory, and there is no disk."""
     size = setup.memory_gib << 30
-    with running_cluster(setup.work, size, owners=0) as cluster:
+    with running_cluster(setup.work, size, *MOONCAKE_EVICTION, owners=0) as cluster:
         variables = mooncake_variables(setup.work, cluster.master_address, mode="embedded", global_segment_size=size)
         with _engine(_vllm_command(sys.executable, setup, "MooncakeStoreConnector", {}), setup, variables) as served:
             yield served

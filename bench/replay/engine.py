@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from bench import real_kv
-from bench.engine import BOUND_S, BenchEngine, kv_memory
+from bench.engine import BOUND_S, BenchEngine, Turn, kv_memory
 from bench.replay.arrival import BLOCK_TOKENS, Arrival
 from bench.replay.models import Model
 from kvledger_conformance.engine import compat
@@ -99,8 +99,6 @@ class Tally:
     """Blocks whose load failed."""
     answer_s: float = 0.0
     """Until all requests are answered."""
-    declined: int = 0
-    """Hits that kvledger computed, because loads were too slow."""
 
 
 def shape_for(arrivals: Sequence[Arrival], layout: Layout | Scaled) -> compat.Shape:
@@ -138,7 +136,14 @@ class ReplayEngine(BenchEngine):
     ) -> None:
         super().__init__(side, shape_for(arrivals, layout), forward, layout.memory, **settings)
 
-    def serve(self, arrivals: Sequence[Arrival], tally: Tally) -> None:
+    @property
+    def rank(self) -> Any:
+        """The connector's worker side."""
+        return self._rank
+
+    def serve(
+        self, arrivals: Sequence[Arrival], tally: Tally, after_step: Callable[[Turn], None] = lambda _: None
+    ) -> None:
         """The requests arrive together. Returns when the engine is idle. Raises TimeoutError if the engine is stuck."""
         requests = [self.request(*_prompt_and_answer(arrival)) for arrival in arrivals]
         with self.as_rank():
@@ -147,6 +152,7 @@ class ReplayEngine(BenchEngine):
                 self.scheduler.add_request(request)
             while self.scheduler.has_requests():
                 turn = self.step()
+                after_step(turn)
                 tally.failed_blocks += turn.failed_blocks
                 if turn.tokens:
                     computed_at = time.perf_counter()

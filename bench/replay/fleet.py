@@ -1,31 +1,34 @@
 """One replay: engines with one connector share a new store. It runs as a child process, which may import another kvledger."""
 
 import itertools
+import os
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any
+from unittest import mock
 
-from bench.connectors import new_cluster, on_store
-from bench.engine import SCHEDULER_CLOCK
+from bench.connectors import eviction_flags, new_cluster, on_store
+from bench.engine import IDLE_STEP_S, TimedConnector, Turn
 from bench.harness import IN_TREE, KVLEDGER
 from bench.replay.arrival import Arrival
+from bench.replay.background import Background, watching
+from bench.replay.clock import Clock, running_clock
 from bench.replay.engine import BLOCK, ReplayEngine, Scaled, Tally
 from bench.replay.models import MODELS
 from harness.audit import store_client
+from harness.cluster import Cluster
 from harness.progress import Progress, child_main
+from kvledger.assembly import Parts
 from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 
-SHORTEST_LEASE_S = 0.25
-"""A replay runs up to 40 times as fast as its trace, so Mooncake's lease of 10 s is shortened, too."""
-LEASE_PER_BLOCK_S = 0.0005
-"""A load that outlasts its lease fails, and the in-tree connector may then hang. So the longest prompt must fit into a lease."""
 MEMORY_BESIDE_FOLDER = 256 << 20
 BLOCK_S = 0.002
-"""The scheduler's clock moves so far for each computed block. Without that time, computing would beat every load."""
+"""The simulated time for each computed block."""
 PROGRESS_S = 30.0
 
 
@@ -51,10 +54,10 @@ def replay(
     layout = Scaled(MODELS[case.model], real_kv=case.compression, equal_groups=case.side == IN_TREE)
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
-    lease_s = max(SHORTEST_LEASE_S, LEASE_PER_BLOCK_S * max(len(one.blocks) for one in arrivals))
-    flags = [] if case.folder else [f"--default_kv_lease_ttl={round(lease_s * 1000)}"]
     with ExitStack() as stack:
-        cluster = stack.enter_context(new_cluster(0, memory_bytes, flags))
+        clock = stack.enter_context(running_clock())
+        stack.enter_context(mock.patch.object(TimedConnector, "parts", Parts(clock=clock)))
+        cluster = _start_master(stack, case.side, memory_bytes, clock)
         if case.side == KVLEDGER:
             cluster.start_owner(shared=True, store_owners=1)
         client = stack.enter_context(closing(store_client(cluster.master_address)))
@@ -64,8 +67,10 @@ def replay(
         engines = []
         for number in range(case.engines):
             stack.enter_context(on_store(cluster.master_address, **_memory_of(case, number, memory_bytes)))
-            engine = ReplayEngine(case.side, arrivals, layout, _pass_time, **settings)
+            engine = ReplayEngine(case.side, arrivals, layout, lambda _: None, **settings)
             engines.append(stack.enter_context(closing(engine)))
+        background = stack.enter_context(watching(engines, clock, cluster))
+        trace_begins = clock() - arrivals[0].at_s
         tally = Tally()
         done = 0
         shown_at = time.monotonic()
@@ -73,9 +78,13 @@ def replay(
         for group in itertools.chain(groups(arrivals[:cold]), groups(arrivals[cold:])):
             if done == cold:
                 tally = Tally()
+            clock.advance_to(trace_begins + group[0].at_s)
+            for engine in engines:
+                background.finish(engine)
             chosen = [engines[int(target)] for target in targets[done : done + len(group)]]
             for engine in filter(chosen.__contains__, engines):
-                engine.serve([one for one, target in zip(group, chosen, strict=True) if target is engine], tally)
+                own = [one for one, target in zip(group, chosen, strict=True) if target is engine]
+                engine.serve(own, tally, partial(_end_step, engine, clock, background))
                 engine.await_files()
             if case.folder:
                 client.remove_all(True)  # so only the folder's choice decides what hits
@@ -83,15 +92,29 @@ def replay(
             if time.monotonic() > shown_at + PROGRESS_S:
                 shown_at = time.monotonic()
                 show(done)
-        if case.side == KVLEDGER:
-            tally.declined = sum(engine.connector.snapshot()["loads_declined"] for engine in engines)
     return tally
+
+
+def _start_master(stack: ExitStack, side: str, memory_bytes: int, clock: Clock) -> Cluster:
+    """Only the master gets the clock's library. Processes that start later have real time."""
+    usual = os.environ.get("LD_PRELOAD", "")
+    stack.enter_context(mock.patch.dict(os.environ, LD_PRELOAD=clock.preload))
+    cluster = stack.enter_context(new_cluster(0, memory_bytes, eviction_flags(side)))
+    os.environ["LD_PRELOAD"] = usual
+    return cluster
+
+
+def _end_step(engine: ReplayEngine, clock: Clock, background: Background, turn: Turn) -> None:
+    clock.advance(BLOCK_S * turn.tokens / BLOCK or IDLE_STEP_S)
+    background.finish(engine)
+    background.await_eviction()
 
 
 def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if case.side == KVLEDGER:
         settings["master_http"] = f"127.0.0.1:{metrics_port}"
+        settings["decline_slow_loads"] = False  # loads take real time, so a slow machine would decline hits
     if case.record_dir:
         settings["record_dir"] = case.record_dir
     if case.compression:
@@ -104,10 +127,6 @@ def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
 def _memory_of(case: Case, engine: int, memory_bytes: int) -> dict[str, Any]:
     """As by default, the in-tree connector has the store's memory in a rank. A share for each engine could be too small."""
     return {"mode": "embedded", "global_segment_size": memory_bytes} if case.side != KVLEDGER and not engine else {}
-
-
-def _pass_time(tokens: int) -> None:
-    SCHEDULER_CLOCK.skipped_s += BLOCK_S * tokens / BLOCK
 
 
 def groups(arrivals: Sequence[Arrival]) -> Iterator[list[Arrival]]:

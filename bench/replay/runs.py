@@ -5,7 +5,6 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,7 +16,7 @@ from bench.replay.engine import Scaled, shape_for
 from bench.replay.fleet import Case
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace
-from harness.children import ChildError, run_module
+from harness.children import run_module
 from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import Facts
 from kvledger.sizing.period import Period
@@ -96,19 +95,13 @@ def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dic
 
         def replay(number: int, one: Run) -> dict[str, Any]:
             title = f"  {number + 1} of {len(runs)}, {one.case.model}, {one.gib} GiB, {one.column}"
-            start = partial(
-                run_module,
+            tally = run_module(
                 "bench.replay.fleet",
                 {"case": asdict(one.case), "arrivals": arrivals, "targets": targets},
                 Path(folder, f"replay{number}"),
                 commits.variables(Path(folder) if one.commit else commits.ROOT),
                 lambda event: options.say(f"{title}: {event['requests']:,} of {len(arrivals):,} requests"),
             )
-            try:
-                tally = start()
-            except ChildError:  # on a busy host a load can outlast the short lease
-                options.say(f"{title}: failed, and is repeated once")
-                tally = start()
             failed = f"; loads of {tally['failed_blocks']:,} blocks failed" if tally["failed_blocks"] else ""
             options.say(f"{title}: {_computed(tally['hits'], trace, options):.1f} % computed{failed}")
             return tally

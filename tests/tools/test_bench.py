@@ -24,9 +24,7 @@ RESULTS = ROOT / "bench" / "results"
 
 
 def published(folder: Path) -> Findings:
-    values = json.loads((folder / "result.json").read_text())
-    measures, curves = [Measure(**one) for one in values["measures"]], [Curve(**one) for one in values["curves"]]
-    return Findings(measures, curves, tables=values.get("tables", []), notes=values["configuration"])
+    return report.read_json(folder / "result.json")
 
 
 def measured(row: Row, in_tree: list[float], kvledger: list[float], raw: float | None = None) -> Measure:
@@ -176,10 +174,23 @@ def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     assert run.returncode == 0, run.stderr
     values = json.loads((tmp_path / "result.json").read_text())
     assert values["configuration"]["quick"] is True
-    assert len(values["measures"]) == 11
+    assert len(values["measures"]) == 6
     assert all(m["in_tree"] > 0 and m["kvledger"] > 0 and m["ratio"] > 0 for m in values["measures"])
     assert (tmp_path / "result.md").read_text() == run.stdout
     assert re.findall("^## (.*)", run.stdout, re.MULTILINE) == ["Bursts of new requests"]
+
+
+def test_a_run_of_one_benchmark_keeps_the_results_of_the_others(tmp_path: Path) -> None:
+    earlier = published(RESULTS)
+    report.write_json(tmp_path / "result.json", earlier)
+    new = measured(Row("CPU time for each new request: a load", "ms"), [4.0], [2.0])
+    notes = report.configuration(["burst"], quick=False) | {"date": "2099-01-01", "failed": []}
+    Results(tmp_path).finish(Findings([new], notes=notes))
+    now = published(tmp_path)
+    others = [one for one in earlier.measures if not re.match(r"CPU time for each|[\d,]+ new requests", one.name)]
+    assert (now.measures[:-1], now.measures[-1].name, now.curves) == (others, new.name, earlier.curves)
+    dated = [line for line in (tmp_path / "result.md").read_text().splitlines() if "2099-01-01" in line]
+    assert [line.split()[0] for line in dated] == ["`burst`"]
 
 
 def test_the_weights_are_timed_and_the_work_of_a_device_is_counted(tmp_path: Path) -> None:

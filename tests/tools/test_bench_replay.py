@@ -11,7 +11,7 @@ from bench.connectors import new_cluster, on_store
 from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Options
 from bench.replay import cost, fleet, runs
 from bench.replay.arrival import Arrival
-from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally
+from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally, sleeping
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace
 from bench.stores import installed
@@ -50,7 +50,7 @@ def test_only_blocks_that_arrived_count_as_hits(side):
     gets = {name: losing(name) for name in ("batch_get_into", "batch_get_into_multi_buffers")}
     with new_cluster(0, 64 << 20) as cluster, installed(type("Losing", (real,), gets)):
         cluster.start_owner(store_owners=1)
-        engine = partial(ReplayEngine, side, ARRIVALS, Scaled(MODELS["llama"]), fleet._pass_time)
+        engine = partial(ReplayEngine, side, ARRIVALS, Scaled(MODELS["llama"]), sleeping(0.01))
         with on_store(cluster.master_address), closing(engine()) as first, closing(engine()) as second:
             first.serve(ARRIVALS[:1], tally := Tally())
             second.serve(ARRIVALS[2:], tally)
@@ -64,13 +64,16 @@ def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(mo
     assert replay_at_random(case, arrivals).hits == POOL_BLOCKS
 
 
-def test_a_long_hit_over_tcp_ends_within_its_lease(monkeypatch):
-    """With the shortest lease alone, the load fails and the in-tree connector hangs."""
-    monkeypatch.setattr(fleet, "SHORTEST_LEASE_S", 0.001)
-    monkeypatch.setattr(fleet, "LEASE_PER_BLOCK_S", 0.01)  # other tests keep the host busy
-    arrivals = [Arrival(turn, range(500 + turn), 0) for turn in range(3)]
-    tally = replay_at_random(fleet.Case(side=IN_TREE, model="llama", blocks=4 * POOL_BLOCKS, engines=2), arrivals)
-    assert (tally.hits, tally.failed_blocks) == (500 + 501, 0)
+@pytest.mark.parametrize(("pause_s", "leased"), [(0, 800), (60, 0)])
+@pytest.mark.parametrize("side", SIDES)
+def test_a_lease_ends_in_the_time_of_the_trace(side, pause_s, leased):
+    """A hit leases a prompt, and new prompts then overflow the store. The last of them is saved in spite of the evictions."""
+    first, *new = range(800), range(1000, 1700), range(2000, 2700), range(3000, 3700)
+    arrivals = [Arrival(0, first, 0), Arrival(2, first, 0)]
+    arrivals += [Arrival(3 + pause_s + turn, blocks, 0) for turn, blocks in enumerate([*new, first, new[-1]])]
+    case = fleet.Case(side=side, model="llama", blocks=2200, engines=2)
+    tally = fleet.replay(case, arrivals, "0100001")
+    assert (tally.hits, tally.failed_blocks) == (800 + leased + 700, 0)
 
 
 def test_the_in_tree_connector_starts_on_the_smallest_store():

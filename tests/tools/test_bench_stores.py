@@ -1,8 +1,16 @@
-"""The client that the benchmarks put in the place of Mooncake's: what it answers, and what it notes."""
+"""The stores of the benchmarks: the master of each side, and the client that notes what was stored."""
 
 import importlib
+import re
+import subprocess
+from pathlib import Path
 
+import pytest
+
+from bench.connectors import by_default, remote
+from bench.harness import IN_TREE
 from bench.stores import counted, installed
+from kvledger.mooncake.host.installed import master_binary
 
 
 class Real:
@@ -22,3 +30,13 @@ def test_what_was_stored_is_noted_and_nothing_else() -> None:
     assert client.batch_put_from(["a", "refused"], [1, 2], [3, 4]) == [0, -200]
     assert client.batch_is_exist(["b"]) == [1]
     assert stored == {"a"}
+
+
+@pytest.mark.parametrize("deploy", [by_default, remote])
+def test_the_master_of_the_in_tree_connector_evicts_as_by_mooncakes_defaults(deploy) -> None:
+    usage = subprocess.run([master_binary(), "--help"], capture_output=True, text=True, check=False, timeout=60).stdout
+    defaults = dict(re.findall(r" -(eviction_\w+) .*?default: ([\d.]+)", usage, re.DOTALL))
+    with deploy(IN_TREE) as store:
+        given = dict(re.findall(r"--(eviction_\w+)=([\d.]+)", Path(f"/proc/{store.pids[0]}/cmdline").read_text()))
+    assert len(defaults) == 2
+    assert {flag: float(given[flag]) for flag in defaults} == {flag: float(text) for flag, text in defaults.items()}
