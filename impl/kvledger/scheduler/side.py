@@ -320,7 +320,10 @@ class SchedulerSide(OldSchedulerCalls):
         vLLM admits nobody behind a request that finds no room, but it passes over a request that is told to ask later.
         """
         needed = min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
-        return not self._ledger.may_hit(request.request_id) and needed + self._ledger.reserved >= self._plan.num_blocks
+        if self._ledger.may_hit(request.request_id) or needed + self._ledger.reserved < self._plan.num_blocks:
+            return False
+        reach.let_ask_later(request)
+        return True
 
     def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
         """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""

@@ -40,6 +40,7 @@ _NEEDED_FROM = {
         "vllm.config:CacheConfig": "sliding_window_cache_dtype",
         "vllm.v1.kv_cache_interface:KVCacheConfig": "global_kv_cache_groups pipeline_stages",
         "vllm.v1.kv_cache_interface:KVCacheStage": "bytes_per_block",
+        "vllm.v1.request:Request": "has_failed_kv_load",
     },
 }
 

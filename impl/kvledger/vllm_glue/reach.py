@@ -294,6 +294,15 @@ def local_hit(request: "Request", told: int) -> int:
     return told if stats is None or request.num_preemptions else int(stats.num_local_cached_tokens)
 
 
+def let_ask_later(request: "Request") -> None:
+    """From 0.36 on, vLLM ignores a connector's answer after a failed load, even "ask again later" (contract R-25).
+
+    Without vLLM's mark, the request is treated as in earlier releases. The ledger still offers it no hit.
+    """
+    if hasattr(request, "has_failed_kv_load"):
+        request.has_failed_kv_load = False
+
+
 def uncount_loaded_answer(request: "Request") -> None:
     """A preempted request ends while a connector loads its answer's KV. Those tokens must not count as computed.
 
