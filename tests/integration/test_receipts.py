@@ -110,7 +110,7 @@ def test_a_right_guess_that_is_not_loaded_gets_the_receipt_of_a_wrong_guess(read
     settings = {"too_short": {"min_load_tokens": 17}, "no_state": {"windows": (None, STATE)}}
     front = reader(**settings.get(cause, {}))
     if cause == "too_slow":
-        monkeypatch.setattr(LoadCost, "pays", lambda *_: False)
+        monkeypatch.setattr(LoadCost, "pays", lambda *_, **__: False)
     if cause == "load_failed":
         front.engine.clients["rank0"].add(Fault(operation="get", code=int(Code.OBJECT_NOT_FOUND)))
     request = front.send([*PROMPT[:8], *range(200, 210)])

@@ -83,7 +83,7 @@ def test_a_setting_that_prevents_the_load_is_the_reason(reader, lines, settings,
 
 
 def test_a_slow_store_is_the_reason(reader, lines, monkeypatch):
-    monkeypatch.setattr(LoadCost, "pays", lambda *_: False)
+    monkeypatch.setattr(LoadCost, "pays", lambda *_, **__: False)
     reader().serve("r", PROMPT)
     assert list(map(told, lines)) == [(0, 0, 0, 20, "too_slow")]
 

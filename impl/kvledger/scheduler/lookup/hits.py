@@ -230,7 +230,7 @@ class Hits:
             request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
         tokens = asked.tokens(self._plan)
         tier = _slowest(map(asked.lookup.place, asked.found())) if asked.lookup.places else None
-        asked.declined = not self._pays(tokens, tier)
+        asked.declined = not self._pays(state, tokens, tier)
         if asked.declined and tier and tokens >= self._settings.min_load_tokens:
             self._asked.leave_out(state, tier, tokens)
             return self._offer(state, num_computed_tokens, accepted)
@@ -285,11 +285,13 @@ class Hits:
             self._costs[tier] = LoadCost(self._token_s, SLOW_DISK if tier and tier.is_disk else SLOW_STORE)
         return self._costs[tier]
 
-    def _pays(self, tokens: int, tier: Tier | None) -> bool:
+    def _pays(self, state: HitState, tokens: int, tier: Tier | None) -> bool:
         """Whether a hit of this length is better loaded than computed."""
         if tokens < self._settings.min_load_tokens:
             return False
-        return not self._settings.decline_slow_loads or self._cost(tier).pays(tokens, self._clock())
+        if not self._settings.decline_slow_loads:
+            return True
+        return self._cost(tier).pays(tokens, self._clock(), is_prefetched=state.prefetched_since is not None)
 
     def accept(
         self, state: HitState, tokens: int, tables: Callable[[str], Sequence[Sequence[int]]]
@@ -351,7 +353,7 @@ class Hits:
         """Only the memory counts as fast before its first load."""
         now = self._clock()
         tier = _slowest(load.places)
-        self._cost(tier).begin(load.tokens, now)
+        self._cost(tier).begin(load.tokens, now, was_prefetched=load.was_prefetched)
         expected_s = self._cost(tier).expected_s(load.tokens, unknown_s=math.inf if tier else 0.0)
         if tier and prefetched_since is not None:
             expected_s -= now - prefetched_since

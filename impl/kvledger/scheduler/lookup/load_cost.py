@@ -43,35 +43,43 @@ class LoadCost:
 
     Each size of hit is judged by itself, in powers of two. A distant store may be too slow for short hits and still pay for
     long hits. `token_s` gives the seconds that the engine needs for a prompt token, or None if that is unknown.
+
+    A prefetch can make a slow tier seem fast, but only for hits that wait in the queue. So a prefetched hit is judged by all
+    loads, and any other hit only by the loads without a prefetch. A load's speed never decides whether the load counts.
     """
 
     def __init__(self, token_s: Callable[[], float | None], remedy: str = SLOW_STORE) -> None:
         self._remedy = remedy
         self._token_s = token_s
-        self._by_size: defaultdict[int, _Recent] = defaultdict(_Recent)
+        self._recent: defaultdict[tuple[int, bool], _Recent] = defaultdict(_Recent)
+        """By size, and by whether prefetched loads are included."""
         self._warned = -math.inf
         self.has_failed = False
         """Whether the tier's last load has failed."""
 
-    def begin(self, tokens: int, now: float) -> None:
+    def begin(self, tokens: int, now: float, *, was_prefetched: bool = False) -> None:
         """Note that a load of `tokens` tokens begins."""
-        self._by_size[tokens.bit_length()].begun = now
+        for recent in self._counting(tokens, was_prefetched):
+            recent.begun = now
 
     def took(self, tokens: int, seconds: float, *, was_prefetched: bool = False) -> None:
-        """Note the time that the slowest rank needed for a successful load. A prefetch can make a slow tier seem fast."""
-        if not was_prefetched or seconds > self._compute_s(tokens):
-            self._by_size[tokens.bit_length()].loads.append((tokens, seconds))
+        """Note the time that the slowest rank needed for a successful load."""
+        for recent in self._counting(tokens, was_prefetched):
+            recent.loads.append((tokens, seconds))
+
+    def _counting(self, tokens: int, was_prefetched: bool) -> list[_Recent]:
+        return [self._recent[tokens.bit_length(), with_prefetched] for with_prefetched in {True, was_prefetched}]
 
     def expected_s(self, tokens: int, unknown_s: float) -> float:
-        """How long a load should take, by the last load of this size."""
+        """How long a load should take without a prefetch, by the last such load of this size."""
         if self.has_failed:
             return math.inf
-        loads = self._by_size[tokens.bit_length()].loads
+        loads = self._recent[tokens.bit_length(), False].loads
         return loads[-1][1] if loads else unknown_s
 
-    def pays(self, tokens: int, now: float) -> bool:
+    def pays(self, tokens: int, now: float, *, is_prefetched: bool = False) -> bool:
         """Whether a hit of `tokens` tokens should be loaded now, because it is fast enough or as a trial."""
-        recent = self._by_size[tokens.bit_length()]
+        recent = self._recent[tokens.bit_length(), is_prefetched]
         if sum(seconds > self._compute_s(size) for size, seconds in recent.loads) < SLOW_IN_A_ROW:
             return True
         size, seconds = recent.loads[-1]

@@ -25,7 +25,7 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Report, Result, Settled
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
-from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
+from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
@@ -784,3 +784,55 @@ class TestAPrefetch:
             e.hits.took(1, 0.125)
             e.end_load()
         assert [call.args[2] for call in loads.call_args_list] == [4.75, 5.0, 0.125]
+
+    @staticmethod
+    def serve(e, requests):
+        """`f` loads fast and `s` slowly, and a capital waits in the queue first. A shortened hit becomes `-`.
+
+        `.` is the pause until the next trial.
+        """
+        served = ""
+        for kind in requests:
+            if kind == ".":
+                e.now += LONGEST_PAUSE_S
+                served += kind
+                continue
+            if kind.isupper():
+                e.hits.arrived(e.state(e.a))
+                e.hits.new_step()
+                e.await_answers()
+                assert e.hits.prefetches.take(e.now).new
+            if e.match(e.a) == HIT:
+                e.begin_load()
+                e.hits.took(1, 0.5 if kind in "sS" else 0.1)
+                e.end_load()
+                served += kind
+            else:
+                e.hits.ended(e.state(e.a))
+                served += "-"
+        return served
+
+    @pytest.mark.parametrize(
+        ("requests", "served"),
+        [
+            pytest.param("SFSFSFSSFF", "SFSFSFSSFF", id="isolated slow loads"),
+            pytest.param("SfSfSF", "SfSfSF", id="isolated slow loads on a half idle engine"),
+            pytest.param("SSSF.FFF", "SSS-.FFF", id="fast again"),
+            pytest.param("sssF.FFF", "sss-.FFF", id="fast again, and busy by then"),
+            pytest.param("SSSfF", "SSSfF", id="fast again, and idle by then"),
+            pytest.param("SSSS.SS", "SSS-.S-", id="slow"),
+            pytest.param("sFsFsFsF.FsFs", "sFsFsF-F.FsF-", id="slow, and hidden from the requests that wait"),
+        ],
+    )
+    def test_neither_condemns_a_fast_disk_nor_excuses_a_slow_disk(self, e, requests, served):
+        assert self.serve(e, requests) == served
+
+    def test_still_serves_what_has_reached_the_memory_while_the_disk_is_declined(self, e):
+        assert self.serve(e, "SSSS") == "SSS-"
+        e.hits.arrived(e.state(e.b))
+        e.hits.new_step()
+        e.await_answers()
+        ((_, use),) = e.hits.prefetches.take(e.now).new
+        e.store.answers |= {(name, 0): 1 for name in use.from_disk}
+        assert e.match(e.b) == HIT
+        assert e.accept(e.b, 20).tiers == {}

@@ -86,8 +86,8 @@ def test_a_load_is_expected_to_take_as_long_as_the_last_load(seconds, expected_s
     assert cost.expected_s(TOKENS, unknown_s=9) == float("inf")
 
 
-@pytest.mark.parametrize(("seconds", "expected_s"), [(2.0, 5), (2.1, 2.1)])
-def test_a_prefetched_load_counts_only_if_it_is_still_slow(seconds, expected_s):
-    cost = after(5, token_s=None)
-    cost.took(TOKENS, seconds, was_prefetched=True)
-    assert cost.expected_s(TOKENS, unknown_s=9) == expected_s
+def test_a_prefetched_load_speaks_only_for_prefetched_hits():
+    cost = after(5, 5, 5)
+    cost.took(TOKENS, 0.5, was_prefetched=True)
+    assert (cost.pays(TOKENS, 1.0, is_prefetched=True), cost.pays(TOKENS, 1.0)) == (True, False)
+    assert cost.expected_s(TOKENS, unknown_s=9) == 5
