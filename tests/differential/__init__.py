@@ -1,0 +1,1 @@
+"""Plays one workload without a connector, with vLLM's in-tree connector and with kvledger. See README.md."""

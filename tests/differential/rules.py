@@ -1,0 +1,140 @@
+"""Judges kvledger's outcome by the outcomes of the other engines. README.md gives the reason for each tolerance."""
+
+from dataclasses import dataclass, field
+from itertools import combinations
+from typing import NamedTuple
+
+from tests.differential.engine import Outcome
+from tests.differential.workloads import FORGETFUL, WARM, Setup, Workload
+
+HIT_WAIT_S = 0.3
+"""The documented default. It is not imported, so that a longer default is a finding."""
+TIME_SHARE = 0.02
+SPEEDS = (0.98, 0.95, 0.9)
+"""After a loss, the engine without a connector plays again at these speeds. Its worst result counts."""
+
+
+class Loss(NamedTuple):
+    rule: str
+    details: str
+    is_inherent: bool = False
+    """Whether the in-tree connector loses as much. Such a loss is counted, but is no finding."""
+
+
+@dataclass
+class Comparison:
+    setup: Setup
+    workload: Workload
+    ours: Outcome
+    in_tree: Outcome
+    plain: list[Outcome]
+    """Without a connector. The first outcome is that at the normal speed."""
+    earlier: Outcome | None = None
+    """Of kvledger's previous release."""
+    _patient: list[int] = field(init=False)
+
+    def __post_init__(self):
+        self._patient = [number for number, ask in enumerate(self.workload.asks) if ask.patience_s is None]
+
+    def losses(self):
+        found = [*self._first_tokens(), *self._call()]
+        if self.workload.store == FORGETFUL:
+            found += self._order()
+            found += self._against_plain("own cache", self._own_misses, self._blocks_slack)
+        else:
+            found += self._against("in-tree", self.in_tree, "saved tokens", self._unsaved, 0)
+            found += self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._blocks_slack)
+        if self.workload.store == WARM:
+            found += self._against_plain("end", lambda outcome: outcome.end_s, self._end_slack)
+            found += self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
+        return found + (self._against_earlier() if self.earlier else [])
+
+    # -- measures: less is better ------------------------------------------
+
+    def _tokens_without(self, outcome, count):
+        return sum(self.workload.asks[number].tokens - count(outcome.requests[number]) for number in self._patient)
+
+    def _own_misses(self, outcome):
+        return self._tokens_without(outcome, lambda served: served.own_hit)
+
+    def _misses(self, outcome):
+        return self._tokens_without(outcome, lambda served: served.own_hit + served.store_hit)
+
+    def _unsaved(self, outcome):
+        return self._tokens_without(outcome, lambda served: served.saved)
+
+    def _delay_s(self, outcome, number):
+        return outcome.requests[number].first_token_s - max(one.requests[number].first_token_s for one in self.plain)
+
+    def _longest_delay_s(self, outcome):
+        return max(0.0, *(self._delay_s(outcome, number) for number in self._patient))
+
+    # -- tolerances --------------------------------------------------------
+
+    @property
+    def _blocks_slack(self):
+        return self.setup.block * len(self._patient) // 4
+
+    @property
+    def _end_slack(self):
+        return HIT_WAIT_S + TIME_SHARE * self.plain[0].end_s
+
+    def _delay_slack(self, number):
+        ask, served = self.workload.asks[number], self.ours.requests[number]
+        until_s = ask.at_s + served.first_token_s
+        longest_step_s = max(end - begin for begin, end in self.ours.steps if end > ask.at_s and begin < until_s)
+        steps = 1 + (self.setup.lookup_s > 0.01)
+        if served.store_hit:
+            steps += self.setup.depth + self.setup.late_steps
+        return HIT_WAIT_S + steps * longest_step_s + TIME_SHARE * until_s
+
+    # -- rules -------------------------------------------------------------
+
+    def _against_plain(self, rule, measure, slack):
+        ours, plain, in_tree = measure(self.ours), max(map(measure, self.plain)), measure(self.in_tree)
+        if ours <= plain + slack:
+            return []
+        details = f"{ours:g}, but {plain:g} without a connector, and {in_tree:g} with the in-tree connector"
+        return [Loss(rule, details, is_inherent=ours <= in_tree + slack and in_tree > plain)]
+
+    def _against(self, name, other, rule, measure, slack):
+        ours, theirs = measure(self.ours), measure(other)
+        return [Loss(rule, f"{ours - theirs:g} worse than {name}")] if ours > theirs + slack else []
+
+    def _first_tokens(self):
+        losses = []
+        for number in self._patient:
+            ours, in_tree = self._delay_s(self.ours, number), self._delay_s(self.in_tree, number)
+            slack = self._delay_slack(number)
+            if ours > slack:
+                details = f"request {number} waits {ours:.2f} s longer (in-tree: {in_tree:.2f}; allowed: {slack:.2f})"
+                losses.append(Loss("first token", details, is_inherent=ours <= in_tree + slack and in_tree > 0))
+        return sorted(losses, key=lambda loss: loss.is_inherent)[:1]
+
+    def _order(self):
+        asks, ours, plain = self.workload.asks, self.ours.requests, self.plain[0].requests
+        for pair in combinations(self._patient, 2):
+            first, second = sorted(pair, key=lambda number: plain[number].place)
+            # Whether an urgent request has arrived in time to go first is a matter of milliseconds.
+            is_race = asks[first].priority != asks[second].priority and asks[first].at_s != asks[second].at_s
+            if ours[first].place > ours[second].place and not is_race:
+                return [Loss("order", f"request {second} goes before request {first}")]
+        return []
+
+    def _call(self):
+        if self.ours.call_succeeded is not False or not all(one.call_succeeded for one in self.plain):
+            return []
+        return [Loss("call", f"the {self.workload.call} fails", is_inherent=not self.in_tree.call_succeeded)]
+
+    def _against_earlier(self):
+        longest_step_s = max(end - begin for begin, end in self.ours.steps)
+        measures = {
+            "saved tokens": (self._unsaved, 0),
+            "hit tokens": (self._misses, self._blocks_slack),
+            "end": (lambda outcome: outcome.end_s, self._end_slack),
+            "first token": (self._longest_delay_s, HIT_WAIT_S + longest_step_s),
+            "preemptions": (lambda outcome: max(one.preemptions for one in [outcome, *self.plain]), 0),
+            "call": (lambda outcome: outcome.call_succeeded is False, 0),
+        }
+        name = "the previous release"
+        return [loss for rule, how in measures.items() for loss in self._against(name, self.earlier, rule, *how)]

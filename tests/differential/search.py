@@ -1,0 +1,34 @@
+"""Plays the workloads of one seed on each engine, and collects kvledger's losses."""
+
+import contextlib
+
+from bench.harness import IN_TREE, KVLEDGER, RAW
+from tests.differential.engine import Engine
+from tests.differential.rules import SPEEDS, Comparison
+from tests.differential.workloads import draw_setup, draw_workload
+
+WORKLOADS = 6
+"""Of one seed. They share their engines, because Mooncake needs a second to close a client."""
+
+
+def draw(seed):
+    setup = draw_setup(seed)
+    return setup, [draw_workload(f"{seed} {number}", setup) for number in range(WORKLOADS)]
+
+
+def outcomes(side, setup, workloads, store):
+    with contextlib.closing(Engine(side, setup, store)) as engine:
+        return [engine.play(workload) for workload in workloads]
+
+
+def compare(setup, workloads, store, earlier=None):
+    """One comparison for each workload. `earlier` has the outcomes of the previous release."""
+    sides = [outcomes(side, setup, workloads, store) for side in (KVLEDGER, IN_TREE)]
+    comparisons = []
+    plain = Engine(RAW, setup, store)
+    for workload, ours, in_tree, before in zip(workloads, *sides, earlier or [None] * len(workloads), strict=True):
+        comparison = Comparison(setup, workload, ours, in_tree, [plain.play(workload)], before)
+        if comparison.losses():
+            comparison.plain += [plain.play(workload, speed=speed) for speed in SPEEDS]
+        comparisons.append(comparison)
+    return comparisons

@@ -1,0 +1,163 @@
+"""Draws engines and their workloads. A seed gives the same draw on every host."""
+
+import random
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from kvledger_conformance.engine import compat
+
+FORGETFUL, COLD, WARM = "forgetful", "cold", "warm"
+"""A forgetful store loses each object at once, so it has nothing to hit. A warm store has the workload's documents."""
+RESET, RESET_RUNNING = "reset", "reset of running requests"
+LONGEST = 18_432
+"""Tokens of a prompt and its answer."""
+WINDOWS = {"full attention": (), "sliding window": (None, 1024), "recurrent state": (None, compat.STATE)}
+
+
+@dataclass(frozen=True)
+class Setup:
+    """An engine, and how fast its store is."""
+
+    model: str = "full attention"
+    block: int = 128
+    cache_tokens: int = 131_072
+    places: int = 256
+    step_tokens: int = 8192
+    depth: int = 2
+    policy: str = "fcfs"
+    late_steps: int = 0
+    """The ranks' results reach the scheduler so many steps late."""
+    lookup_s: float = 0.0
+
+    @property
+    def shape(self):
+        groups = 2 if self.model == "sliding window" else 1
+        return compat.Shape(
+            num_blocks=groups * self.cache_tokens // self.block + 1,
+            block_size=self.block,
+            max_model_len=LONGEST,
+            max_num_seqs=self.places,
+            max_num_batched_tokens=self.step_tokens,
+            layers=("layer0", "layer1"),
+            windows=WINDOWS[self.model],
+            depth=self.depth,
+            policy=self.policy,
+        )
+
+
+class Ask(NamedTuple):
+    """One request. Its prompt is the beginning of a document, and then tokens of its own."""
+
+    at_s: float
+    document: int
+    shared: int
+    own: int
+    answer: int
+    priority: int = 0
+    patience_s: float | None = None
+    """The client hangs up after this time."""
+
+    @property
+    def tokens(self):
+        return self.shared + self.own
+
+
+@dataclass(frozen=True)
+class Workload:
+    asks: tuple[Ask, ...]
+    store: str = COLD
+    call: str | None = None
+    """`RESET` comes when the last request has ended, and `RESET_RUNNING` when all requests have their first token."""
+
+    def stored(self):
+        """The tokens of each document that the store has at the start."""
+        tokens = {}
+        for ask in self.asks if self.store == WARM else ():
+            tokens[ask.document] = max(ask.shared, tokens.get(ask.document, 0))
+        return {document: count for document, count in tokens.items() if count}
+
+    def with_asks(self, asks):
+        return replace(self, asks=tuple(asks))
+
+
+def draw_setup(seed):
+    draw = random.Random(f"setup {seed}")
+    model = draw.choices(list(WINDOWS), [4, 1, 1])[0]
+    return Setup(
+        model=model,
+        block=512 if model == "recurrent state" else draw.choice([16, 64, 128, 128]),
+        cache_tokens=draw.choice([24_576, 36_864, 49_152, 65_536, 262_144]),
+        places=draw.choice([1, 2, 4, 8, 8, 32, 256, 256]),
+        step_tokens=draw.choice([2048, 8192, 8192]),
+        depth=draw.choice([1, 2, 2, 2]),
+        policy=draw.choice(["fcfs", "fcfs", "priority"]),
+        late_steps=draw.choice([0, 0, 1]),
+        lookup_s=draw.choice([0.0, 0.0, 0.002, 0.02]),
+    )
+
+
+def draw_workload(seed, setup):
+    draw = random.Random(f"workload {seed}")
+    asks = draw.choice([_batch_job, _crowded_queue, _crowded_queue, _conversations])(draw, setup)
+    if setup.policy == "priority":
+        asks = [ask._replace(priority=draw.choice([0, 1, 1, 2])) for ask in asks]
+    if draw.random() < 0.3:
+        asks += [_impatient(draw, draw.choice(asks).at_s, number) for number in range(draw.randint(1, 6))]
+    store = draw.choice([FORGETFUL, COLD, WARM])
+    call = draw.choice([None, RESET, RESET, RESET_RUNNING])
+    return Workload(tuple(sorted(asks, key=lambda ask: ask.at_s)), store, call)
+
+
+def _length(draw, usual):
+    return draw.randint(usual * 3 // 4, usual)
+
+
+def _batch_job(draw, _setup):
+    """All prompts come at once, as on a prefill engine or from `LLM.generate`. There may be several for each document."""
+    usual = draw.choice([256, 2048, 2048, 8192])
+    questions = draw.choice([1, 1, 3])
+    documents = [_length(draw, usual) for _ in range(min(48, 100_000 // usual) // questions)]
+    answer = draw.choice([1, 1, 16])
+    asks = [
+        Ask(0.0, document, tokens, draw.randint(1, 64), answer)
+        for _ in range(questions)
+        for document, tokens in enumerate(documents)
+    ]
+    return asks if draw.random() < 0.7 else sorted(asks, key=lambda ask: ask.document)
+
+
+def _crowded_queue(draw, setup):
+    """Some requests decode. Then questions about documents arrive together with a few long new prompts."""
+    answer = draw.choice([8, 40, 120]) if setup.places > 2 else 8
+    running = min(setup.places - 1, 7)
+    asks = [Ask(0.0, 0, 0, 20, draw.randint(answer // 2, answer)) for _ in range(running)]
+    gap_s = draw.choice([0.0, 0.0, 0.02, 0.2])
+    question = draw.choice([8, 8, 1024])
+    at_s = 0.05
+    for number in range(draw.randint(8, 48)):
+        at_s += gap_s * draw.expovariate(1)
+        if number and draw.random() < (0.5 if number < 3 else 0.1):
+            asks.append(Ask(at_s, 0, 0, _length(draw, draw.choice([512, 8192, 8192])), answer))
+        else:
+            document = draw.randint(1, number + 1) if draw.random() < 0.2 else number + 1
+            asks.append(Ask(at_s, document, _length(draw, 2048), _length(draw, question), _length(draw, answer)))
+    return asks
+
+
+def _conversations(draw, setup):
+    """Long conversations take turns, and together exceed a small cache."""
+    sessions = draw.randint(2, 4)
+    tokens = [draw.randint(4096, min(15_000, setup.cache_tokens // 2)) for _ in range(sessions)]
+    answer = draw.choice([1, 1, 16])
+    gap_s = draw.choice([0.5, 2.0, 2.0])
+    asks = []
+    for turn in range(draw.randint(2, 3) * sessions):
+        session = turn % sessions if draw.random() < 0.8 else draw.randrange(sessions)
+        tokens[session] += draw.randint(16, 256)
+        asks.append(Ask(turn * gap_s, session, tokens[session], draw.randint(1, 16), answer))
+    return asks
+
+
+def _impatient(draw, at_s, number):
+    """Its document is its own, because the engines get differently far before the abort."""
+    return Ask(at_s, 1000 + number, _length(draw, 4096), 8, 40, patience_s=draw.choice([0.001, 0.05, 0.5]))
