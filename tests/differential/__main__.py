@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import itertools
 import json
+import os
 import random
 import subprocess
 import sys
@@ -45,7 +46,9 @@ def earlier_outcomes(seed, folder):
 
 def show(comparison):
     """A table of the requests."""
-    print("      arrival  priority  tokens  answer | place, first token, own hit, store's hit: plain | in-tree | kvledger")
+    print(
+        "      arrival  priority  tokens  answer | place, first token, own hit, store's hit: plain | in-tree | kvledger"
+    )
     for number, ask in enumerate(comparison.workload.asks):
         cells = [f"{number:5} {ask.at_s:7.2f} {ask.priority:2} {ask.shared:6}+{ask.own:<5} {ask.answer:4}"]
         for outcome in (comparison.plain[0], comparison.in_tree, comparison.ours):
@@ -72,6 +75,7 @@ def report(seed, comparisons, counts, *, shows):
 
 def main(argv=None):
     options = parse(argv)
+    os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
     began = time.monotonic()
     counts = Counter()
     with contextlib.ExitStack() as stack:

@@ -5,6 +5,7 @@ busy host and on an idle host.
 """
 
 import contextlib
+import functools
 import itertools
 import time
 from collections import deque
@@ -21,10 +22,13 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from harness.audit import store_client
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.scheduler.build import bind_engine
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger_conformance.engine import compat
+from kvledger_conformance.engine.core import AsyncCore, Workers
 from tests.differential.workloads import FORGETFUL, LONGEST, RESET, RESET_RUNNING
 from tests.support.limits import HANG_S
+from tests.support.workers import Worker
 
 STEP_S, TOKEN_S = 0.02, 1e-4
 """A step takes `STEP_S`, plus `TOKEN_S` for each token. That is about Llama 70B on four GPUs."""
@@ -40,7 +44,10 @@ class Served:
 
     place: int | None = None
     """How many requests had their first step before it."""
+    admitted_s: float | None = None
+    """When vLLM gave it blocks, since the workload's start. A hit then begins to load."""
     first_token_s: float | None = None
+    """Since its arrival."""
     own_hit: int = 0
     store_hit: int = 0
     saved: int = 0
@@ -96,6 +103,7 @@ class Engine(BenchEngine):
         self._gpu_free_s = 0.0
         self._late = deque(KVConnectorOutput() for _ in range(setup.late_steps))
         self._forgets = False
+        self._lookup_s = setup.lookup_s
         self._step_s, self._token_s = STEP_S, TOKEN_S
         parts = Parts(clock=self.clock)
         with (
@@ -103,7 +111,13 @@ class Engine(BenchEngine):
             mock.patch("bench.engine.TimedConnector.parts", parts),
         ):
             super().__init__(side, setup.shape, memory=_memory)
+        self.on_step = _ignore
+        """Hears of each step, with the times at which the GPU begins and ends the step."""
+        self.core = AsyncCore(self.scheduler.vllm_config, self.scheduler, Workers(self._launch))
+        if setup.depth == 1:
+            self.core.batch_queue = None
         if side == KVLEDGER:
+            bind_engine(self.connector.scheduler_side, self.scheduler.vllm_config, _with_weights(self.core))
             self._time_lookups(self.connector.scheduler_side._lookups, setup.lookup_s)
 
     def _time_lookups(self, service, lookup_s):
@@ -136,6 +150,7 @@ class Engine(BenchEngine):
             self.forget()
             self._forgets = workload.store == FORGETFUL and self.side != RAW
             outcome = _Play(self, workload, prompts).run()
+            self.on_step = _ignore
             self._drain()
             self._forgets = False
             for served, prompt in zip(outcome.requests, prompts, strict=True):
@@ -146,7 +161,7 @@ class Engine(BenchEngine):
         request = self.add([*prompt, 0][:LONGEST])
         tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         if tokens is None:
-            self.clock.now_s += 1.0
+            self.clock.now_s += self._lookup_s
             tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         self.abort(request)
         self._drain()
@@ -157,7 +172,7 @@ class Engine(BenchEngine):
 
     @property
     def is_busy(self):
-        return bool(self._in_flight) or self.scheduler.has_requests()
+        return bool(self.core.batch_queue) or self.scheduler.has_requests()
 
     def _drain(self):
         for _ in range(MOST_STEPS):
@@ -166,26 +181,28 @@ class Engine(BenchEngine):
             self.turn()
         raise TimeoutError(f"{self.side} is still busy after {MOST_STEPS} steps")
 
-    def turn(self, scheduled=lambda output, began_s, ends_s: None):
-        """One turn of vLLM's engine loop, as in `step_with_batch_queue`."""
-        if self.scheduler.has_requests():
-            output = self.scheduler.schedule()
-            tokens = output.total_num_scheduled_tokens
-            began_s = max(self.clock.now_s, self._gpu_free_s)
-            self._gpu_free_s = began_s + (self._step_s + tokens * self._token_s if tokens else 0.0)
-            scheduled(output, began_s, self._gpu_free_s)
-            self._in_flight.append((output, self.sample(output), self._launch(output), self._gpu_free_s))
-            if not tokens:
-                self.clock.now_s += EMPTY_STEP_S
-            if len(self._in_flight) < self.shape.depth:
-                return
-        if self._in_flight:
-            output, sampled, results, ends_s = self._in_flight.popleft()
-            self.clock.now_s = max(self.clock.now_s, ends_s)
-            self._late.append(results())
-            self.scheduler.update_from_output(output, compat.runner_output(sampled, self._late.popleft()))
+    def turn(self):
+        """One turn of vLLM's engine loop."""
+        self.core.step() if self.core.batch_queue is None else self.core.step_with_batch_queue()
 
     def _launch(self, output):
+        """The GPU is a timetable. Returns the function with which vLLM waits for the step's output."""
+        tokens = output.total_num_scheduled_tokens
+        began_s = max(self.clock.now_s, self._gpu_free_s)
+        ends_s = self._gpu_free_s = began_s + (self._step_s + tokens * self._token_s if tokens else EMPTY_STEP_S)
+        self.on_step(output, began_s, ends_s)
+        sampled = self.sample(output)
+        results = self._run_hooks(output)
+
+        @functools.cache
+        def wait():
+            self.clock.now_s = max(self.clock.now_s, ends_s)
+            self._late.append(results())
+            return compat.runner_output(sampled, self._late.popleft())
+
+        return wait
+
+    def _run_hooks(self, output):
         if self.side == RAW:
             return KVConnectorOutput
         results = self._hooks.step(output, output.kv_connector_metadata, lambda: None, self._await_transfers)
@@ -201,6 +218,17 @@ class Engine(BenchEngine):
             _wait_for(lambda: not any(queue.unfinished_tasks for queue in queues), "a transfer")
         elif not self._rank.rank_side.wait_idle(HANG_S):
             raise TimeoutError(f"a transfer has not ended within {HANG_S:g} s")
+
+
+def _ignore(*_arguments):
+    pass
+
+
+def _with_weights(core):
+    """kvledger reads a rank's weights at the start, and after each reset."""
+    worker = Worker()
+    core.model_executor.collective_rpc = lambda question, _timeout, arguments, *_: [question(worker, *arguments)]
+    return core
 
 
 def _memory(shape):
@@ -219,6 +247,7 @@ class _Play:
         self._coming = deque(zip(workload.asks, prompts, self._outcome.requests, strict=True))
         self._open = {}
         self._places = itertools.count()
+        engine.on_step = self._scheduled
 
     @property
     def _now_s(self):
@@ -229,7 +258,7 @@ class _Play:
             if self._coming and not self._engine.is_busy:
                 self._engine.clock.now_s = max(self._engine.clock.now_s, self._began_s + self._coming[0][0].at_s + 1e-9)
             self._send()
-            self._engine.turn(self._scheduled)
+            self._engine.turn()
             self._receive()
             self._make_call()
             if not (self._coming or self._open):
@@ -250,6 +279,9 @@ class _Play:
             self._outcome.steps.append((began_s - self._began_s, ends_s - self._began_s))
         if self._outcome.call_succeeded is None:
             self._outcome.preemptions += len(output.preempted_req_ids or ())
+        for request, _, served in self._open.values():
+            if served.admitted_s is None and request.status != RequestStatus.WAITING:
+                served.admitted_s = self._now_s
         for new in output.scheduled_new_reqs:
             request, _, served = self._open[new.req_id]
             if served.place is None:
@@ -275,7 +307,7 @@ class _Play:
         if (self._call == RESET and not self._open) or (self._call == RESET_RUNNING and all_have_begun):
             self._outcome.end_s = self._now_s
             try:
-                succeeded = self._engine.scheduler.reset_prefix_cache(reset_running_requests=bool(self._open))
+                succeeded = self._engine.core.reset_prefix_cache(reset_running_requests=bool(self._open))
             except RuntimeError:
                 succeeded = False
             self._outcome.call_succeeded = succeeded

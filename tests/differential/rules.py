@@ -1,7 +1,6 @@
 """Judges kvledger's outcome by the outcomes of the other engines. README.md gives the reason for each tolerance."""
 
 from dataclasses import dataclass, field
-from itertools import combinations
 from typing import NamedTuple
 
 from tests.differential.engine import Outcome
@@ -106,19 +105,33 @@ class Comparison:
         for number in self._patient:
             ours, in_tree = self._delay_s(self.ours, number), self._delay_s(self.in_tree, number)
             slack = self._delay_slack(number)
-            if ours > slack:
+            if ours > slack and not self._has_lost_a_race(number):
                 details = f"request {number} waits {ours:.2f} s longer (in-tree: {in_tree:.2f}; allowed: {slack:.2f})"
                 losses.append(Loss("first token", details, is_inherent=ours <= in_tree + slack and in_tree > 0))
         return sorted(losses, key=lambda loss: loss.is_inherent)[:1]
 
+    def _overtakers(self, number):
+        """The requests that begin before this request only with kvledger."""
+        ours, plain = self.ours.requests, self.plain[0].requests
+
+        def is_ahead(requests, other):
+            return requests[other].place is not None and requests[other].place < requests[number].place
+
+        return [other for other in range(len(ours)) if is_ahead(ours, other) and not is_ahead(plain, other)]
+
+    def _may_go_first(self, other, number):
+        """By vLLM's own rule: the other request is more urgent, or was admitted before this request arrived."""
+        ask = self.workload.asks[number]
+        return self.workload.asks[other].priority < ask.priority or self.ours.requests[other].admitted_s < ask.at_s
+
+    def _has_lost_a_race(self, number):
+        return any(self._may_go_first(other, number) for other in self._overtakers(number))
+
     def _order(self):
-        asks, ours, plain = self.workload.asks, self.ours.requests, self.plain[0].requests
-        for pair in combinations(self._patient, 2):
-            first, second = sorted(pair, key=lambda number: plain[number].place)
-            # Whether an urgent request has arrived in time to go first is a matter of milliseconds.
-            is_race = asks[first].priority != asks[second].priority and asks[first].at_s != asks[second].at_s
-            if ours[first].place > ours[second].place and not is_race:
-                return [Loss("order", f"request {second} goes before request {first}")]
+        for number in self._patient:
+            for other in self._overtakers(number):
+                if other in self._patient and not self._may_go_first(other, number):
+                    return [Loss("order", f"request {other} goes before request {number}")]
         return []
 
     def _call(self):
