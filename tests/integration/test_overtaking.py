@@ -1,6 +1,7 @@
-"""A hit beside a later, long prefill, behind vLLM's scheduler. The tests count steps."""
+"""A hit beside later requests, behind vLLM's scheduler. The tests count steps."""
 
 import random
+from unittest.mock import Mock
 
 import pytest
 from vllm import SamplingParams
@@ -83,6 +84,28 @@ def test_who_waits(loading, policy, later, waits):
     request = later(engine)
     steps(engine)
     assert request.is_finished() != waits
+
+
+@pytest.mark.parametrize("later", [random_prompt(2), random_prompt(3)], ids=["hit", "miss"])
+def test_nobody_passes_a_prefill_that_waits(loading, later):
+    engine = loading()
+    requests = [add_long(engine), add(engine, "later", later)]
+    steps(engine)
+    assert [request.num_computed_tokens for request in requests] == [0, 0]
+    engine.gate.open()
+    engine.assert_right()
+
+
+def test_a_request_that_loads_keeps_the_last_place_and_vllm_does_not_go_through_its_queue(loading, monkeypatch):
+    engine = loading(max_num_seqs=1)
+    later = [add(engine, f"later {seed}", random_prompt(seed)) for seed in (3, 2, 4)]
+    asked = Mock(wraps=engine.connector.get_num_new_matched_tokens)
+    monkeypatch.setattr(engine.connector, "get_num_new_matched_tokens", asked)
+    steps(engine)
+    assert not any(request.num_computed_tokens for request in later)
+    assert {call.args[0] for call in asked.call_args_list} == {later[0]}
+    engine.gate.open()
+    engine.assert_right()
 
 
 def test_a_store_that_hangs_holds_back_one_prefill_for_a_moment_and_then_nobody(loading):

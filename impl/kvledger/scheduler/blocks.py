@@ -27,6 +27,8 @@ class Blocks:
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
         self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
         """The block tables of a request id, one per cache group."""
+        self.lists_of: Callable[[str], Sequence[Sequence[Any]]] = lambda _: ()
+        """The same as vLLM's own lists of block objects."""
         self._reset_hooks: list[dict[str, Callable[[], None]]] = []
         self.watcher: PoolWatcher | None = None
         """Hears of each allocation and each new hash. Set this before `bind`."""
@@ -110,8 +112,10 @@ class Blocks:
 
     def is_empty(self) -> bool:
         """Whether a reset has succeeded. vLLM refuses while any block but the null block is in use (contract G12)."""
-        pool = self.pool
-        return len(pool.cached_block_hash_to_block) == 0 and pool.get_num_free_blocks() == pool.num_gpu_blocks - 1
+        return len(self.pool.cached_block_hash_to_block) == 0 and not self.are_in_use()
+
+    def are_in_use(self) -> bool:
+        return bool(self.pool.get_num_free_blocks() < self.pool.num_gpu_blocks - 1)
 
     def pin(self, jobs: Sequence[Job], *, whole: bool = True) -> None:
         """Take the references that the ledger has noted for these jobs, before vLLM can give the blocks away.
@@ -144,6 +148,12 @@ class Blocks:
     def give_back(self, block_ids: Collection[int]) -> None:
         if block_ids:
             self.pool.free_blocks([self.pool.blocks[b] for b in block_ids])
+
+    def free_again(self, lists: Sequence[Sequence[Any]]) -> None:
+        """Move the free, cached blocks among these to the end of vLLM's free queue, in the order in which vLLM frees them."""
+        cached = [b for blocks in lists for b in reversed(blocks) if b.ref_cnt == 0 and b.block_hash is not None]
+        self.pool.touch(cached)
+        self.pool.free_blocks(cached)
 
     def changed(self, job_id: int) -> bool:
         """Whether a block of the job has lost the content that it had when it was pinned. Ask once, before the release."""

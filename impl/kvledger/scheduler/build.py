@@ -34,6 +34,7 @@ from kvledger.settings.config import Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import compat, reach
+from kvledger.vllm_glue.empty_steps import EmptySteps
 
 if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
@@ -88,23 +89,26 @@ def make_scheduler_side(
     optional = {name: value for name, value in earlier.items() if name in named}
     if no_local_cache := NoLocalCache.of(vllm_config):
         optional["no_local_cache"] = no_local_cache
+    scheduler = vllm_config.scheduler_config
+    step_tokens = getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens
+    # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
+    budget = pin_budget(settings, plan, (2 * steps_in_flight + 1) * step_tokens)
     side = side_class(
         **optional,
         settings=settings,
         plan=plan,
         keys=keys,
-        ledger=make_ledger(settings, plan),
+        ledger=make_ledger(settings, plan, pins=PinTable(budget)),
         lookups=lookups,
         may_save=may_save,
         decoded_only=writes_back,
-        recorder=make_recorder(settings, plan),
+        recorder=make_recorder(settings, plan, budget),
         clock=clock,
         meter=meter,
     )
     side.use_tiers(tiers)
-    scheduler = vllm_config.scheduler_config
     side.fit_queue(
-        step_tokens=getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens,
+        step_tokens=step_tokens,
         prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
     )
     return side
@@ -144,7 +148,9 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
         watch_engine(side, vllm_config, engine_core)
         # The last step's saves need their verdict, and a request's end may add saves that go the same way.
         most_steps = 2 * (vllm_config.max_concurrent_batches + 1)
-        reach.step_after_last_request(engine_core, lambda: side.confirmed.owes_verdicts, most_steps)
+        empty_steps = EmptySteps(engine_core)
+        empty_steps.after_last_request(lambda: side.confirmed.owes_verdicts, most_steps)
+        empty_steps.before_resets(side.holds_blocks)
 
 
 def watch_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
@@ -176,10 +182,17 @@ def bind_manager(
     block_ids = partial(Mapped, attrgetter("block_id"))
     side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
     side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)
+    side.blocks.lists_of = lambda request_id: manager.get_blocks(request_id).blocks
+    if (scheduler := reach.scheduler()) is not None:
+        side.watch_queue(
+            free_places=partial(reach.free_places, weakref.proxy(scheduler)),
+            stop_admissions=partial(reach.stop_admissions, manager),
+            loads_ahead=bool(getattr(scheduler.scheduler_config, "max_num_inflight_kv_loads", None)),
+        )
 
 
-def pin_budget(settings: Settings, plan: GroupPlan) -> int:
-    """Most blocks that may be pinned at once: a fraction of the pool.
+def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> int:
+    """Most blocks that may be pinned at once: a fraction of the pool, but enough for the `usual_tokens` of healthy saves.
 
     Staged, a pin lasts for a copy, whatever the store does: as many blocks as a request of full length has are always
     allowed, so that a pool that just fits it stores all of it. Direct, a pin lasts as long as the store may hang: such a
@@ -187,7 +200,8 @@ def pin_budget(settings: Settings, plan: GroupPlan) -> int:
     """
     if settings.max_pinned_blocks is not None:
         return min(settings.max_pinned_blocks, plan.num_blocks)
-    share, longest = int(plan.num_blocks * settings.max_pinned_fraction), plan.max_blocks_per_request
+    share = max(int(plan.num_blocks * settings.max_pinned_fraction), plan.begun(usual_tokens))
+    longest = plan.max_blocks_per_request
     if not settings.is_direct:
         return min(max(share, longest), plan.num_blocks - 1)
     return max(1, min(share, plan.num_blocks - 1 - longest))
@@ -238,7 +252,7 @@ def make_lookups(
     )
 
 
-def make_recorder(settings: Settings, plan: GroupPlan) -> TraceRecorder | None:
+def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceRecorder | None:
     """The recorder that `trace_dir` asks for, if any."""
     if settings.trace_dir is None:
         return None
@@ -247,7 +261,7 @@ def make_recorder(settings: Settings, plan: GroupPlan) -> TraceRecorder | None:
         ranks=plan.num_ranks,
         blocks=plan.num_blocks,
         block_size=plan.order.tokens,
-        max_pinned=pin_budget(settings, plan),
+        max_pinned=budget,
         max_attempts=settings.max_store_attempts,
     )
 

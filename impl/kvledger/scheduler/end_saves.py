@@ -17,6 +17,7 @@ from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
+from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.request_state import Admission
 
 
@@ -48,6 +49,7 @@ class EndSaves:
     observer: Observer
     tables: Callable[[Admission], Sequence[Sequence[int]]]
     with_hints: Callable[[Admission, Job], Job]
+    order: EvictionOrder
 
     def __post_init__(self) -> None:
         self._due: list[_Due] = []
@@ -150,6 +152,7 @@ class EndSaves:
             return None
         self.blocks.pin([job], whole=False)
         self.confirmed.emitted(job, admission.request)
+        self.order.pinned(job, admission)
         saved = [by_name[name] for name in job.hashes]
         partial = [at for at, one in enumerate(saved) if not one.piece.is_whole and not one.piece.group.recurrent]
         job = replace(job, partial=tuple(partial))

@@ -20,6 +20,7 @@ from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
+from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_options import Options
@@ -64,6 +65,7 @@ class Saves:
         self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
         if self._keeps_windows:
             self.blocks.watch_resets(before=self._release_windows)
+        self.order = EvictionOrder(self.blocks, self.admissions)
         self.ends = EndSaves(
             plan=self.plan,
             ledger=self.ledger,
@@ -74,6 +76,7 @@ class Saves:
             observer=self.observer,
             tables=self._windows.tables,
             with_hints=self._with_hints,
+            order=self.order,
         )
         self._with_cached_states: dict[Admission, None] = {}
         self._suspect: set[int] = set()
@@ -113,6 +116,7 @@ class Saves:
                 continue
             if admission.request_id in output.num_scheduled_tokens and (job := self._offer(output, admission, now)):
                 self.confirmed.emitted(job, admission.request)
+                self.order.pinned(job, admission)
                 jobs.append(job)
         self.blocks.pin(jobs)
         if self.plan.recurrent:

@@ -42,6 +42,7 @@ from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.epochs import Epoch, Epochs, ToldVersion
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
+from kvledger.scheduler.lookup.overtaking import Room
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
@@ -195,7 +196,9 @@ class SchedulerSide(OldSchedulerCalls):
         )
         self._accounts = Accounts(plan, options, self.epochs, self.observer, clock, logs=settings.log_requests)
         self._contained = self.observer.faults.contained
-        self._places: int | None = None
+        self._is_by_priority = False
+        self._stop_admissions: Callable[[], Callable[[], None]] | None = None
+        self._resume_admissions: Callable[[], None] | None = None
         self._arrivals = itertools.count()
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
@@ -247,7 +250,7 @@ class SchedulerSide(OldSchedulerCalls):
     def fit_to(self, steps_in_flight: int, places: int | None) -> None:
         """Facts of vLLM's scheduler. `places`: how many requests run at once; None unless it schedules by priority."""
         self.observer.token_time = TokenTime(steps_in_flight)
-        self._places = places
+        self._is_by_priority = places is not None
         self._hits.overtaking.steps_in_flight = steps_in_flight
 
     def fit_queue(self, *, step_tokens: int, prefetch_blocks: int) -> None:
@@ -255,11 +258,20 @@ class SchedulerSide(OldSchedulerCalls):
         self._hits.overtaking.step_tokens = step_tokens
         self._hits.prefetches.most_blocks = prefetch_blocks
 
+    def watch_queue(
+        self, *, free_places: Callable[[], int], stop_admissions: Callable[[], Callable[[], None]], loads_ahead: bool
+    ) -> None:
+        """vLLM's scheduler calls the hooks. See `reach.free_places`, `reach.stop_admissions` and `Overtaking.loads_ahead`."""
+        blocks = self.blocks
+        self._hits.overtaking.room = lambda: Room(free_places(), blocks.pool.get_num_free_blocks())
+        self._hits.overtaking.loads_ahead = loads_ahead
+        self._stop_admissions = stop_admissions
+
     def _state(self, request: "Request") -> RequestState:
         state = self._requests.get(request)
         if state is None:
             state = self._requests[request] = RequestState(request)
-            by_priority = self._places is not None
+            by_priority = self._is_by_priority
             state.hit.order = (request.priority, request.arrival_time) if by_priority else (0, next(self._arrivals))
         return state
 
@@ -286,7 +298,10 @@ class SchedulerSide(OldSchedulerCalls):
 
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         """`ExternalHit`: the tokens of `Hits.match`, and whether the request must wait for their load."""
-        tokens, reason = self._match(request, num_computed_tokens)
+        tokens, reason, stops_queue = self._match(request, num_computed_tokens)
+        if stops_queue and self._stop_admissions is not None:
+            self._resume_admissions = self._resume_admissions or self._stop_admissions()
+            return 0, False
         if tokens is None:
             return None, False
         self._turns.ask_for_shared_state(request, num_computed_tokens + tokens)
@@ -296,7 +311,7 @@ class SchedulerSide(OldSchedulerCalls):
     def _match(self, request: "Request", num_computed_tokens: int) -> Offer:
         self._follow_weights(admitting=True)
         reserved = self._ledger.reserved
-        if (reserved and self._waits_for_reserved(request)) or self._waits_for_more_urgent(request):
+        if reserved and self._waits_for_reserved(request):
             return LATER
         if Kind.LOAD in self._never:
             if Kind.STORE not in self._never:
@@ -308,11 +323,6 @@ class SchedulerSide(OldSchedulerCalls):
         with self._contained("lookups"):
             return self._hits.match(self._state(request).hit, num_computed_tokens, len(self._accepted))
         return Offer(0, Reason.NO_ANSWER)
-
-    def _waits_for_more_urgent(self, request: "Request") -> bool:
-        """Whether the request would take the place of a more urgent request. vLLM keeps no place for a request that loads."""
-        is_full = self._places is not None and len(self._admissions) >= self._places
-        return is_full and self._hits.is_more_urgent_loading(request)
 
     def _waits_for_reserved(self, request: "Request") -> bool:
         """Whether a request whose load failed does not fit beside the reserved blocks.
@@ -362,12 +372,15 @@ class SchedulerSide(OldSchedulerCalls):
         has_wrong_state = self._plan.recurrent and (went_further or self._plan.has_draft)
         return bool(self._plan.ahead or has_wrong_state)
 
-    def build_step(self, output: "SchedulerOutput") -> StepPlan:
+    def build_step(self, output: "SchedulerOutput") -> StepPlan:  # noqa: C901
         """The jobs of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.
 
         A preempted id ends its generation only if the generation is older than the preemption. After a reset, vLLM admits a
         request again in the same step that lists the request as preempted (contract G7).
         """
+        if self._resume_admissions is not None:
+            self._resume_admissions()
+            self._resume_admissions = None
         now = self._clock()
         if output.num_scheduled_tokens:  # an empty step may come in the middle of an update, or while the ranks sleep
             self._follow_weights(admitting=False)
@@ -554,7 +567,9 @@ class SchedulerSide(OldSchedulerCalls):
             released += self._take_released()
             if settled is not None and not settled.abandoned:
                 self._settle(settled)
-        self.blocks.release(released)
+        if released:
+            self.blocks.release(released)
+            self._saves.order.released(released)
 
     def _reserve(self, word: Abandoned) -> None:
         """vLLM frees the request's blocks only after this hook (contract L-06), so nobody can get the targets in between."""
@@ -672,6 +687,10 @@ class SchedulerSide(OldSchedulerCalls):
         """`HasPendingBlockFrees`: while this holds vLLM waits, else `PreemptForSpace`."""
         blocks = self.blocks.pool.blocks
         return self._ledger.has_pending_frees(lambda b: int(blocks[b].ref_cnt), self._clock())
+
+    def holds_blocks(self) -> bool:
+        """Whether the end of a transfer may free blocks."""
+        return self._ledger.has_open_jobs() and self.blocks.are_in_use()
 
     def has_open_jobs(self) -> bool:
         """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""

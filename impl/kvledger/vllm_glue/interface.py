@@ -83,11 +83,14 @@ REACHED: Mapping[str, str] = {
     # The scheduler's connector is built while EngineCore is on the stack, and after the ranks.
     "vllm.v1.engine.core:EngineCore": """
         get_weight_version/1 __init__>get_scheduler_cls add_lora>model_executor remove_lora>model_executor
-        collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output is_scheduler_paused/1""",
-    "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop",
+        collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output is_scheduler_paused/1
+        reset_prefix_cache/2 __init__>batch_queue""",
+    "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop _process_engine_step/1",
+    "vllm.v1.core.sched.interface:PauseState": "PAUSED_ALL",
     "vllm.v1.core.sched.scheduler:Scheduler": """
         __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager
-        __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager""",
+        __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager
+        pause_state set_pause_state/2 running max_num_running_reqs num_waiting_for_streaming_input schedule>allocate_slots""",
     "vllm.v1.core.encoder_cache_manager:EncoderCacheManager": "cached",
     "vllm.v1.core.block_pool:BlockPool": "get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3",
     "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc sleeping_tags",

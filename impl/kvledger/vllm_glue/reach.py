@@ -1,16 +1,15 @@
 """Every way in which kvledger reaches around vLLM's interface for connectors, each because no hook gives what it needs.
 
 Such code could stop working in silence. So `interface.py` checks at start each name and each call that it relies on.
-`identity/front_end.py` is the one other place: it wraps the front end, and shares no media if it cannot.
+There are two other places. `empty_steps.py` lets the engine make further steps. `identity/front_end.py` wraps the front
+end, and shares no media if it cannot.
 """
 
 import inspect
 import sys
 import traceback
 import weakref
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
@@ -90,7 +89,7 @@ def on_rank_call(
     `before` hears of each call first. If it returns False, there is no callback.
     """
     executor = core.model_executor
-    call = _without_owner(executor, "collective_rpc")
+    call = without_owner(executor, "collective_rpc")
 
     def call_and_tell(
         method: Any, timeout: Any = None, args: Any = (), kwargs: Any = None, *rest: Any, **more: Any
@@ -109,7 +108,7 @@ def on_rank_call(
     executor.collective_rpc = call_and_tell
 
 
-def _without_owner(owner: Any, method: str) -> Callable[..., Any]:
+def without_owner(owner: Any, method: str) -> Callable[..., Any]:
     """The method for its own wrapper to call. A cycle through `owner` would keep the model in memory after the engine's end."""
     if method in vars(owner):
         earlier_wrapper: Callable[..., Any] = vars(owner)[method]
@@ -127,35 +126,13 @@ def on_step_output(vllm_scheduler: Any, callback: Callable[["SchedulerOutput"], 
 
     No hook tells which step has ended. `update_connector_output` also brings what the ranks said in a failed step (contract G35).
     """
-    update = _without_owner(vllm_scheduler, "update_from_output")
+    update = without_owner(vllm_scheduler, "update_from_output")
 
     def tell_and_update(scheduler_output: "SchedulerOutput", *args: Any, **kwargs: Any) -> Any:
         callback(scheduler_output)
         return update(scheduler_output, *args, **kwargs)
 
     vllm_scheduler.update_from_output = tell_and_update
-
-
-def step_after_last_request(core: Any, needs_step: Callable[[], bool], most: int) -> None:
-    """Let an engine inside the calling program make up to `most` empty steps when its last request has ended.
-
-    Such an engine ignores `has_pending_push_work`, so the saves of its last step would wait for the next request (contract G36).
-    The outputs of the empty steps hold only statistics, and the caller gets them with its next calls.
-    """
-    if has_own_process(core):
-        return
-    weak_core = weakref.proxy(core)
-    results: deque[Any] = deque()
-
-    def step_and_go_on(step: Callable[[], Any]) -> Any:
-        if not results:
-            results.append(step())
-            while len(results) <= most and needs_step() and not weak_core.scheduler.has_unfinished_requests():
-                results.append(step())
-        return results.popleft()
-
-    for method in ("step", "step_with_batch_queue"):
-        setattr(core, method, partial(step_and_go_on, _without_owner(core, method)))
 
 
 # -- the scheduler's objects -----------------------------------------------
@@ -173,6 +150,33 @@ def defers_frees(vllm_scheduler: Any) -> bool:
     """
     reads_free_blocks = getattr(vllm_scheduler, "defer_async_loads", False)
     return getattr(vllm_scheduler, "defer_block_free", False) is True and not reads_free_blocks
+
+
+def free_places(vllm_scheduler: Any) -> int:
+    """How many more requests the batch can take."""
+    places = getattr(vllm_scheduler, "max_num_active_reqs", None) or vllm_scheduler.max_num_running_reqs
+    return int(places - len(vllm_scheduler.running) - vllm_scheduler.num_waiting_for_streaming_input)
+
+
+def stop_admissions(manager: "KVCacheManager") -> Callable[[], None]:
+    """Let vLLM find no blocks for waiting requests, until the result is called (contract G43).
+
+    A connector can only tell one request to ask later. vLLM then goes on through its whole queue, in each step.
+    """
+    allocate = manager.allocate_slots
+    was_replaced = "allocate_slots" in vars(manager)
+
+    def allocate_if_running(request: "Request", *args: Any, **kwargs: Any) -> Any:
+        return allocate(request, *args, **kwargs) if request.status.name == "RUNNING" else None
+
+    def resume() -> None:
+        if was_replaced:
+            manager.allocate_slots = allocate
+        else:
+            del manager.allocate_slots
+
+    manager.allocate_slots = allocate_if_running
+    return resume
 
 
 class PoolWatcher(Protocol):

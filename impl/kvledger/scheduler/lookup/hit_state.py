@@ -30,7 +30,7 @@ class HitState:
     order: tuple[int, float] = (0, 0.0)
     """The request's place in vLLM's queue. The lowest value comes first."""
     yields_since: Moment | None = None
-    """When the request's prefill began to wait for an earlier hit."""
+    """When the request began to wait for an earlier request's load."""
     prefetched_since: float | None = None
     has_loaded: bool = False
     """Whether its load has succeeded, and its next admission is its first step."""

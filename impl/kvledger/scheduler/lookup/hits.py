@@ -34,9 +34,12 @@ class Offer(NamedTuple):
 
     tokens: int | None
     reason: Reason
+    stops_queue: bool = False
+    """Whether the requests behind this request must wait, too."""
 
 
 LATER = Offer(None, Reason.NO_ANSWER)
+STOP = Offer(None, Reason.NO_ANSWER, stops_queue=True)
 
 
 class AcceptedLoad(NamedTuple):
@@ -190,14 +193,20 @@ class Hits:
     def match(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
 
-        The answer is `LATER` if the lookup is not finished, if another request is loading these blocks, or if a long
-        prefill would overtake an earlier hit.
+        The answer is `LATER` if the lookup is not finished, or if another request is loading these blocks. It is `STOP` if
+        the request would overtake an earlier request.
         """
+        if self.overtaking.has_no_place(state):
+            return STOP
         offer = self._offer(state, num_computed_tokens, accepted)
-        if offer.tokens is None or _is_prefilled_elsewhere(state.request):
+        if offer.tokens is None:
             return offer
-        tokens_to_compute = state.request.num_tokens - num_computed_tokens - offer.tokens
-        return LATER if self.overtaking.holds_back(state, tokens_to_compute) else offer
+        new_tokens = state.request.num_tokens - num_computed_tokens
+        tokens_to_compute = 0 if _is_prefilled_elsewhere(state.request) else new_tokens - offer.tokens
+        return STOP if self.overtaking.holds_back(state, tokens_to_compute, self._blocks_for(new_tokens)) else offer
+
+    def _blocks_for(self, tokens: int) -> int:
+        return min(self._plan.begun(tokens), self._plan.max_blocks_per_request)
 
     def _offer(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         if self._asked is None:
@@ -215,6 +224,8 @@ class Hits:
         if self._plan.end(local) < num_computed_tokens:
             return Offer(0, Reason.WITHIN_BLOCK)
         if local < self._plan.hit(most) and self._in_flight.holds_back(state, names[local], self._clock()):
+            new_tokens = request.num_tokens - num_computed_tokens
+            self.overtaking.waits_for_other_load(state, new_tokens, self._blocks_for(new_tokens))
             return LATER
         if not self._may_load(accepted):
             return Offer(0, Reason.TOO_MANY_LOADS)
@@ -241,8 +252,8 @@ class Hits:
     ) -> PendingLookup | None:
         asked = lookups.result(state, names, local, most)
         self.prefetches.waits(state, only_for_lookup=asked is None)
-        if asked is None and lookups.memory_answers:
-            self.overtaking.goes_first(state)
+        if asked is None and state.lookup is not None and lookups.memory_answers:
+            self.overtaking.waits_for_lookup(state, state.lookup.newest.asked_at)
         return asked
 
     def _why_lookup_ends(self, asked: PendingLookup, wanted_tokens: int) -> Reason:
@@ -342,7 +353,7 @@ class Hits:
 
     def _leave_queue(self, state: HitState) -> None:
         if state.has_loaded:
-            self.overtaking.goes_first(state, state.request.num_tokens - state.request.num_computed_tokens)
+            self.overtaking.has_first_step(state, state.request.num_tokens - state.request.num_computed_tokens)
         self.prefetches.has_left(state)
         state.has_loaded = False
         state.held_since = None
@@ -358,7 +369,7 @@ class Hits:
         if tier and prefetched_since is not None:
             expected_s -= now - prefetched_since
         tokens_to_compute = load.request.num_tokens - self._plan.end(load.first) - load.tokens
-        self.overtaking.loads(load.state, tokens_to_compute, expected_s, tier)
+        self.overtaking.loads(load.state, load.tokens, tokens_to_compute, expected_s, tier)
 
     def emitted(self, load: AcceptedLoad, job: Job) -> None:
         """The scheduler side has made `job` for this load."""
@@ -369,10 +380,6 @@ class Hits:
         if job_id in self._open:
             load, slowest = self._open[job_id]
             self._open[job_id] = load, max(slowest, seconds)
-
-    def is_more_urgent_loading(self, request: "Request") -> bool:
-        """Whether a request with a higher priority waits for its load."""
-        return bool(self._in_flight.most_urgent() < request.priority)
 
     def loaded(self, settled: Settled) -> AcceptedLoad | None:
         """A load has ended. Forget its bad blocks and the blocks that must be stored again, and note the time of a good load."""

@@ -4,8 +4,6 @@ vLLM puts loaded blocks into its own cache only when the load has ended. A secon
 same bytes into other blocks. The model allows an admission to wait at any time; here the wait has a limit.
 """
 
-import math
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -14,10 +12,9 @@ from kvledger.scheduler.lookup.hit_state import HitState
 
 @dataclass(frozen=True, slots=True, eq=False)
 class LoadInFlight:
-    """The names that one request loads, and the request's priority."""
+    """The names that one request loads."""
 
     names: Sequence[bytes]
-    priority: int
 
 
 class LoadsInFlight:
@@ -27,14 +24,12 @@ class LoadsInFlight:
         self._bound_s = bound_s
         self._loads: set[LoadInFlight] = set()
         self._by_name: dict[bytes, LoadInFlight] = {}
-        self._priorities = Counter[int]()
 
     def begin(self, state: HitState, names: Sequence[bytes]) -> None:
         """Note that the request begins to load these blocks."""
         self.end(state)
-        load = state.load_in_flight = LoadInFlight(names, state.request.priority)
+        load = state.load_in_flight = LoadInFlight(names)
         self._loads.add(load)
-        self._priorities[load.priority] += 1
         self._by_name.update(dict.fromkeys(names, load))
 
     def end(self, state: HitState) -> None:
@@ -47,14 +42,9 @@ class LoadsInFlight:
         for name in load.names:
             if self._by_name.get(name) is load:  # a request that waited for `bound_s` may load this block, too
                 del self._by_name[name]
-        self._priorities -= Counter([load.priority])
 
     def has(self, name: bytes) -> bool:
         return name in self._by_name
-
-    def most_urgent(self) -> float:
-        """The priority of the most urgent request that loads. In vLLM, a lower number is more urgent."""
-        return min(self._priorities, default=math.inf)
 
     def holds_back(self, state: HitState, name: bytes, now: float) -> bool:
         """Whether the request should wait, because another request is loading the block `name` that it needs next."""
@@ -68,4 +58,3 @@ class LoadsInFlight:
         """Forget all loads. After a cache reset they bring outdated KV, so no request should wait for them."""
         self._loads.clear()
         self._by_name.clear()
-        self._priorities.clear()

@@ -1,10 +1,11 @@
-"""Keeps a long prefill from overtaking an earlier hit.
+"""Keeps vLLM's order of requests, although vLLM passes over each request that loads or is told to ask later.
 
-vLLM passes over a request that loads. A long prefill that begins meanwhile takes all tokens of each step, so the loaded hit
-waits for the whole prefill. Therefore that prefill is told to ask again until the hit has had its first step. The model allows
-an admission to wait at any time (`MayIdle`); here the wait has a limit.
+The requests behind such a request would take its place in the batch, its KV blocks, and the tokens of the next steps. So the
+queue stops for one step at the first request that would do so. The model allows an admission to wait at any time (`MayIdle`);
+here each wait has a limit.
 """
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,59 +19,127 @@ WAIT_SHARE = 1 / 3
 """A prefill waits only for a load that should end within this share of the prefill's time, because the GPU may idle."""
 
 
+class Room(NamedTuple):
+    """What vLLM can still give to waiting requests."""
+
+    places: float = math.inf
+    blocks: float = math.inf
+
+
 class _Hit(NamedTuple):
     due: Moment
     """The time at which its load should end, and the step in which the load began."""
     tokens_to_compute: int
     tier: Tier | None = None
+    computed_at: float = 0.0
+    """When vLLM would have computed the loaded tokens. Until then the request would have had a place anyway."""
 
 
 class Overtaking:
-    """`token_s` gives the engine's time for one prompt token. `limit_s` is the setting `hit_wait_s`."""
+    """`token_s` gives the engine's time for one prompt token. `limit_s` is the setting `hit_wait_s`.
+
+    vLLM asks in the order of its queue, so each request that has waited in this step is ahead of the next request.
+    """
 
     def __init__(self, limit_s: float, clock: Callable[[], float], token_s: Callable[[], float | None]) -> None:
         self.step_tokens = 8192
         self.steps_in_flight = 1
+        self.room: Callable[[], Room] = Room
+        self.loads_ahead = False
+        """Whether the operator wants hits to load before they have a place (`--max-num-inflight-kv-loads`)."""
         self._limit_s = limit_s
         self._clock = clock
         self._token_s = token_s
         self._step = 0
         self._loading: dict[HitState, _Hit] = {}
-        self._in_this_step: dict[HitState, _Hit] = {}
-        self._has_held_back = False
+        # Of this step.
+        self._first_steps: dict[HitState, _Hit] = {}
+        self._behind_lookups: set[HitState] = set()
+        self._behind_loads: dict[HitState, int] = {}
+        """With the blocks that each request needs."""
+        self._is_stopped = False
 
-    def loads(self, state: HitState, tokens_to_compute: int, expected_s: float, tier: Tier | None) -> None:
-        """The request's load begins, and should take `expected_s`."""
-        due = Moment(self._clock() + max(0.0, expected_s), self._step)
-        self._loading[state] = _Hit(due, tokens_to_compute, tier)
+    def new_step(self) -> None:
+        self._step += 1
+        self._first_steps.clear()
+        self._behind_lookups.clear()
+        self._behind_loads.clear()
+        self._is_stopped = False
+
+    # -- the requests that vLLM passes over ----------------------------------
+
+    def loads(self, state: HitState, tokens: int, tokens_to_compute: int, expected_s: float, tier: Tier | None) -> None:
+        """The request begins to load `tokens` tokens, which should take `expected_s`."""
+        now = self._clock()
+        due = Moment(now + max(0.0, expected_s), self._step)
+        self._loading[state] = _Hit(due, tokens_to_compute, tier, now + self._compute_s(tokens))
 
     def has_loaded(self, state: HitState) -> None:
         """The load is over, or its request has ended."""
         self._loading.pop(state, None)
 
-    def goes_first(self, state: HitState, tokens_to_compute: int = 0) -> None:
-        """No later long prefill may begin in this step. The request waits for its lookup, or has its first step."""
-        self._in_this_step[state] = _Hit(self._now(), tokens_to_compute)
+    def has_first_step(self, state: HitState, tokens_to_compute: int) -> None:
+        """The request has loaded, and no later long prefill may make its first step long."""
+        self._first_steps[state] = _Hit(self._now(), tokens_to_compute)
 
-    def new_step(self) -> None:
-        self._step += 1
-        self._has_held_back = False
-        self._in_this_step.clear()
+    def waits_for_lookup(self, state: HitState, asked_at: float) -> None:
+        """Nobody passes this request, because the lookups of later requests would not end earlier."""
+        if self._clock() < asked_at + self._limit_s:
+            self._behind_lookups.add(state)
 
-    def holds_back(self, state: HitState, tokens_to_compute: int) -> bool:
-        """Whether the request shall ask again. vLLM asks in the order of its queue."""
-        if not (self._limit_s and (self._loading or self._in_this_step)):
+    def waits_for_other_load(self, state: HitState, tokens: int, blocks: int) -> None:
+        """Later requests may pass this request, but must leave it a place, and `blocks` blocks for its `tokens` tokens."""
+        since = state.yields_since = state.yields_since or self._now()
+        if self._limit_s and not self._is_over(Moment(since.seconds + self._compute_s(tokens), since.step)):
+            self._behind_loads[state] = blocks
+
+    # -- the requests behind them --------------------------------------------
+
+    def has_no_place(self, state: HitState) -> bool:
+        """Whether the queue must stop at this request, because all free places belong to earlier requests."""
+        self._behind_lookups.discard(state)  # a caller may ask twice in a step
+        self._behind_loads.pop(state, None)
+        kept = 0 if self.loads_ahead else len(self._behind_lookups) + len(self._behind_loads)
+        if not self._is_stopped and (kept or self._loading):
+            free = self.room().places
+            if kept + len(self._loading) >= free:
+                kept += sum(self._keeps_place(other, hit, state) for other, hit in self._loading.items())
+                self._is_stopped = kept >= max(1, free)
+        return self._is_stopped
+
+    def _keeps_place(self, other: HitState, hit: _Hit, later: HitState) -> bool:
+        """A request with a higher priority keeps its place until its load has ended."""
+        if other.order[0] != later.order[0]:
+            return other.order < later.order
+        if self.loads_ahead or not self._limit_s:
             return False
-        prefill_s = tokens_to_compute * (self._token_s() or UNMEASURED_TOKEN_S)
+        return other.order < later.order and not self._is_over(Moment(hit.computed_at, hit.due.step))
+
+    def holds_back(self, state: HitState, tokens_to_compute: int, blocks: int = 0) -> bool:
+        """Whether the queue must stop at this request, which could begin now and would take `blocks` blocks."""
+        self._is_stopped = (
+            bool(self._behind_lookups)
+            or self._takes_kept_blocks(blocks)
+            or self._yields_to_hit(state, tokens_to_compute)
+        )
+        return self._is_stopped
+
+    def _takes_kept_blocks(self, blocks: int) -> bool:
+        return bool(self._behind_loads) and blocks + sum(self._behind_loads.values()) > self.room().blocks
+
+    def _yields_to_hit(self, state: HitState, tokens_to_compute: int) -> bool:
+        """A long prefill takes all tokens of each step, so a hit that has loaded meanwhile would wait for all of it."""
+        if not (self._limit_s and (self._loading or self._first_steps)):
+            return False
+        prefill_s = self._compute_s(tokens_to_compute)
         if prefill_s < LONG_PREFILL_S and tokens_to_compute < self.step_tokens:
             return False
         if state.yields_since is not None and self._is_over(state.yields_since):
             return False
-        # The long prefills behind the first keep their order. They would wait anyway, so their own time does not run yet.
-        if not self._has_held_back and self._has_earlier_hit(state, tokens_to_compute, prefill_s):
-            state.yields_since = state.yields_since or self._now()
-            self._has_held_back = True
-        return self._has_held_back
+        if not self._has_earlier_hit(state, tokens_to_compute, prefill_s):
+            return False
+        state.yields_since = state.yields_since or self._now()
+        return True
 
     def _has_earlier_hit(self, state: HitState, tokens_to_compute: int, prefill_s: float) -> bool:
         slow_tiers = {hit.tier for hit in self._loading.values() if self._is_over(hit.due)}
@@ -78,8 +147,11 @@ class Overtaking:
         latest = self._clock() + min(self._limit_s, WAIT_SHARE * max(prefill_s, LONG_PREFILL_S))
         return any(
             other.order < state.order and hit.tokens_to_compute < tokens_to_compute and hit.due.seconds < latest
-            for other, hit in (hits | self._in_this_step).items()
+            for other, hit in (hits | self._first_steps).items()
         )
+
+    def _compute_s(self, tokens: int) -> float:
+        return tokens * (self._token_s() or UNMEASURED_TOKEN_S)
 
     def _now(self) -> Moment:
         return Moment(self._clock(), self._step)

@@ -6,6 +6,8 @@ wakes the lookup thread once, and most answers are ready when vLLM asks for them
 
 vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
 ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
+
+Any engine may save the missed block while the request waits. So an old miss is *probed* with one question for that block.
 """
 
 from bisect import bisect_left
@@ -27,7 +29,7 @@ from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
 from kvledger.tier import Tier
-from kvledger.times import ANSWER_VALID_S
+from kvledger.times import ANSWER_VALID_S, MISS_VALID_S
 from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:
@@ -58,6 +60,12 @@ class PendingLookup:
     """Whether the hit was last judged not to be worth a load."""
     tokens_in_all_tiers: int = 0
     """If this lookup leaves out a slow tier: the tokens of the hit that was declined."""
+    probe: Lookup | None = None
+    """The newest question whether the store has got the missed block meanwhile."""
+
+    @property
+    def newest(self) -> Lookup:
+        return self.probe or self.lookup
 
     def fits(self, local: int, epoch: str, really_now: float) -> bool:
         """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
@@ -201,22 +209,40 @@ class RequestLookups:
     def result(self, state: HitState, names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
         """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.
 
-        Returns None if the store has not answered when the step's allowance is used up.
+        Returns None if the store has not answered when the step's allowance is used up. A probe delays a request by at most
+        one step.
         """
         self._arrived.pop(state, None)
         asked = state.lookup
         if asked is None or not asked.fits(local, self._ledger.epoch, self._real_clock()):
             asked = self._ask(state, names, local, most)
         self._ask_ahead()
+        has_waited = asked.was_awaited or asked.noted or asked.probe is not None
         found = self._answer(asked)
         if found is None:
             return None
         # Ask again if the miss lies within vLLM's own hit, or if the answer has expired in a pause during the wait.
-        if asked.first + found < local or asked.lookup.age_s(self._real_clock()) >= ANSWER_VALID_S:
+        is_useless = asked.first + found < local or asked.lookup.age_s(self._real_clock()) >= ANSWER_VALID_S
+        stored_since = 0 if is_useless else self._probe(asked)
+        if is_useless or stored_since:
             self._end(state)
             return self.result(state, names, local, most)
+        if stored_since is None and not has_waited:
+            return None
         asked.local = local
         return asked
+
+    def _probe(self, asked: PendingLookup) -> int | None:
+        """1 if the missed block was saved while the request waited, and otherwise 0. None if the store has yet to say."""
+        lookup, newest = asked.lookup, asked.newest
+        if lookup.missed is None:
+            return 0
+        has_news = newest is asked.probe and newest.found
+        if not has_news and newest.age_s(self._real_clock()) >= MISS_VALID_S:
+            make = partial(Lookup, left_out=lookup.left_out)
+            asked.probe = self._lookups.ask([lookup.missed], lookup.epoch, make)
+            return self._wait(asked.probe)
+        return 0 if asked.probe is None else self._lookups.result(asked.probe, 0.0)
 
     def _answer(self, asked: PendingLookup) -> int | None:
         """Only one step waits for a lookup. The lookup of a long hit takes many steps, and must not slow them all down."""
@@ -297,8 +323,8 @@ class RequestLookups:
         asked = state.lookup
         state.lookup = None
         self._asking.discard(state)
-        if asked is not None and not asked.lookup.done:
-            self._lookups.drop(asked.lookup)
+        if asked is not None and not asked.newest.done:
+            self._lookups.drop(asked.newest)
 
     def waiting(self) -> frozenset[str]:
         """The ids of the requests that have a lookup and are not admitted yet."""

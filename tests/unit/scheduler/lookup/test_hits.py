@@ -31,6 +31,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
+from kvledger.times import MISS_VALID_S
 from tests.support.ledgers import OTHER, done, load, make_job, make_ledger, settle, store
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, KEYS, Store
@@ -209,13 +210,6 @@ def test_vllm_is_told_to_keep_the_window_where_the_store_has_only_full_attention
     e.a.shared_prefix_boundary = before
     e.match(e.a, 4)
     assert e.a.shared_prefix_boundary == after
-
-
-def test_a_load_is_urgent_only_for_requests_of_lower_priority(make):
-    e = make()
-    e.a.priority = 5
-    e.begin_load()
-    assert [e.hits.is_more_urgent_loading(e.b) for e.b.priority in (4, 5, 6)] == [False, False, True]
 
 
 def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_load(make):
@@ -620,7 +614,7 @@ def test_a_load_is_judged_by_the_disk_if_it_reads_any_block_there(make, folder, 
     e.lookups.result(e.state(e.a), HASHES, 0, 20).lookup.places = places
     loads = spy(e.hits.overtaking, "loads")
     assert e.accept(e.a, 20).on_disk == blocks * BLOCK
-    loads.assert_called_once_with(e.state(e.a), 4, math.inf, folder if in_folder else old)
+    loads.assert_called_once_with(e.state(e.a), 20, 4, math.inf, folder if in_folder else old)
 
 
 @pytest.mark.parametrize("in_tier", [(), (4,)], ids=["own store", "another store"])
@@ -631,6 +625,60 @@ def test_the_disk_is_not_blamed_for_a_slow_store(make, folder, caplog, in_tier):
     e.load_slowly()
     assert e.reason(e.b) == Reason.TOO_SLOW
     assert SLOW_STORE in caplog.text
+
+
+class TestAMissThatHasWaited:
+    @pytest.fixture
+    def waited(self, make):
+        """Makes an engine whose request `a` has found two blocks at its arrival."""
+
+        def make_waited(seconds=2 * MISS_VALID_S, **settings):
+            e = make(**settings)
+            e.store.answers[HASHES[2], 0] = 0
+            e.hits.arrived(e.state(e.a))
+            e.hits.new_step()
+            e.await_answers()
+            e.now += seconds
+            return e
+
+        return make_waited
+
+    @pytest.mark.parametrize(("seconds", "tokens"), [(MISS_VALID_S / 2, 8), (2 * MISS_VALID_S, 20)])
+    def test_finds_what_was_saved_meanwhile(self, waited, seconds, tokens):
+        e = waited(seconds)
+        e.store.answers.clear()
+        assert e.match(e.a) == (tokens, True)
+
+    def test_costs_one_question_for_one_block_in_each_period(self, waited):
+        e = waited()
+        lookup, asked = e.state(e.a).lookup, e.service.counters.asked
+        assert [e.match(e.a), e.match(e.a)] == [(8, True)] * 2
+        assert (e.state(e.a).lookup, lookup.probe.hashes, e.service.counters.asked) == (lookup, [HASHES[2]], asked + 1)
+        e.store.answers.clear()
+        e.now += 2 * MISS_VALID_S
+        assert e.match(e.a) == HIT
+
+    def test_waits_only_one_step_for_a_slow_store(self, waited):
+        e = waited(lookup_wait_s=0.0)
+        e.store.gate.close()
+        assert e.match(e.a) == LATER
+        e.hits.new_step()
+        assert e.match(e.a) == (8, True)
+        probe = e.state(e.a).lookup.probe
+        e.accept(e.a, 8)
+        assert probe.done
+
+    def test_does_not_lose_a_late_answer(self, waited):
+        e = waited(lookup_wait_s=0.0)
+        e.store.answers.clear()
+        e.store.gate.close()
+        assert e.match(e.a) == LATER
+        e.store.gate.open()
+        e.await_answers()
+        e.now += 2 * MISS_VALID_S
+        e.match(e.a)
+        e.await_answers()
+        assert e.match(e.a) == HIT
 
 
 def spy(owner: object, method: str) -> Mock:
@@ -667,7 +715,7 @@ class TestALongPrefill:
 
     def test_is_only_what_neither_vllm_nor_the_store_has(self, make):
         e = make()
-        e.hits.overtaking.goes_first(e.state(e.a))
+        e.hits.overtaking.has_first_step(e.state(e.a), 0)
         e.state(e.b).order = (0, 1.0)
         assert e.match(e.b, 8) == (12, True)
 
@@ -719,7 +767,7 @@ def test_a_load_is_expected_to_take_as_long_as_the_last_load_of_its_tier(
     loads = spy(e.hits.overtaking, "loads")
     e.match(e.b, 4)
     e.accept(e.b, 16)
-    loads.assert_called_once_with(e.state(e.b), 4, expected_s, folder if in_folder else None)
+    loads.assert_called_once_with(e.state(e.b), 16, 4, expected_s, folder if in_folder else None)
 
 
 class TestAPrefetch:
@@ -783,7 +831,7 @@ class TestAPrefetch:
             e.begin_load()
             e.hits.took(1, 0.125)
             e.end_load()
-        assert [call.args[2] for call in loads.call_args_list] == [4.75, 5.0, 0.125]
+        assert [call.args[3] for call in loads.call_args_list] == [4.75, 5.0, 0.125]
 
     @staticmethod
     def serve(e, requests):

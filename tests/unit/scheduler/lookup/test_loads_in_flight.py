@@ -1,7 +1,6 @@
 """Who waits for whose load, and for how long at most."""
 
 from collections import defaultdict
-from types import SimpleNamespace
 
 import pytest
 
@@ -14,7 +13,7 @@ NAMES = [b"a", b"b", b"c"]
 
 @pytest.fixture
 def states():
-    return defaultdict(lambda: HitState(SimpleNamespace(priority=0)))
+    return defaultdict(lambda: HitState(None))
 
 
 def in_flight(states) -> LoadsInFlight:
@@ -56,19 +55,6 @@ def test_after_a_reset_nobody_waits(states):
     loads = in_flight(states)
     loads.clear()
     assert not loads.holds_back(states["second"], b"a", 1.0)
-    assert loads.most_urgent() == float("inf")
-
-
-def test_the_most_urgent_load_counts_until_the_last_load_of_its_priority_ends(states):
-    loads = LoadsInFlight(BOUND_S)
-    for request, priority in (("a", -1), ("b", -1), ("c", 5), ("c", 3)):
-        states[request].request.priority = priority
-        loads.begin(states[request], NAMES)
-    urgency = []
-    for request in "abc":
-        urgency.append(loads.most_urgent())
-        loads.end(states[request])
-    assert [*urgency, loads.most_urgent()] == [-1, -1, 3, float("inf")]
 
 
 def test_a_load_from_before_a_reset_does_not_end_a_later_load(states):
@@ -77,4 +63,4 @@ def test_a_load_from_before_a_reset_does_not_end_a_later_load(states):
     loads.begin(states["second"], NAMES[1:])
     loads.end(states["first"])
     assert [loads.has(name) for name in NAMES] == [False, True, True]
-    assert (loads.most_urgent(), states["first"].load_in_flight) == (0, None)
+    assert states["first"].load_in_flight is None

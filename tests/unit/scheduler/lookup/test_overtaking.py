@@ -1,23 +1,25 @@
-"""The limits of a long prefill's wait, on a clock that the tests move. A token takes 60 µs, as for Llama 70B on eight GPUs."""
+"""The limits of each wait, on a clock that the tests move. A token takes 60 µs, as for Llama 70B on eight GPUs."""
 
 import pytest
 
 from kvledger.scheduler.lookup.hit_state import HitState
-from kvledger.scheduler.lookup.overtaking import Overtaking
+from kvledger.scheduler.lookup.overtaking import Overtaking, Room
 
 LIMIT_S, LONG = 0.3, 32768
 
 
 class Queue(Overtaking):
-    def __init__(self):
+    def __init__(self, limit_s=LIMIT_S):
         self.now = 0.0
-        super().__init__(LIMIT_S, lambda: self.now, lambda: 60e-6)
+        super().__init__(limit_s, lambda: self.now, lambda: 60e-6)
         self.steps_in_flight = 2
         self.prefill = HitState(None, order=(1, 0.0))
+        self.later = HitState(None, order=(0, 99.0))
+        self.room = lambda: Room(places=2, blocks=100)
 
     def hit(self, expected_s=0.01, tokens_to_compute=1024):
         state = HitState(None, order=(0, self.now))
-        self.loads(state, tokens_to_compute, expected_s, None)
+        self.loads(state, 4096, tokens_to_compute, expected_s, None)
         return state
 
     def step(self, seconds):
@@ -68,3 +70,88 @@ def test_a_prefill_waits_for_the_last_moment_of_a_long_load():
     queue.hit(expected_s=1.0)
     queue.step(0.8)
     assert queue.holds_back(queue.prefill, LONG)
+
+
+def test_the_queue_stays_stopped_for_the_rest_of_the_step():
+    queue = Queue()
+    queue.hit()
+    assert queue.holds_back(queue.prefill, LONG)
+    assert queue.has_no_place(queue.later)
+    queue.step(0.0)
+    assert not queue.has_no_place(queue.later)
+
+
+@pytest.mark.parametrize(
+    "wait",
+    [
+        lambda queue: queue.loads(HitState(None), 4096, 1, 0.01, None),
+        lambda queue: queue.waits_for_lookup(HitState(None), 0.0),
+        lambda queue: queue.waits_for_other_load(HitState(None), 4096, 1),
+    ],
+    ids=["load", "lookup", "other load"],
+)
+@pytest.mark.parametrize(
+    ("limit_s", "loads_ahead", "stops"), [(LIMIT_S, False, True), (0, False, False), (LIMIT_S, True, False)]
+)
+def test_each_earlier_request_keeps_one_place(wait, limit_s, loads_ahead, stops):
+    queue = Queue(limit_s)
+    queue.loads_ahead = loads_ahead
+    wait(queue)
+    assert not queue.has_no_place(queue.later)
+    wait(queue)
+    assert queue.has_no_place(queue.later) == stops
+
+
+@pytest.mark.parametrize("has_own_load", [True, False])
+def test_a_load_that_hangs_keeps_a_place_as_long_as_its_prefill_would_and_for_the_limit(has_own_load):
+    queue = Queue()
+    queue.room = lambda: Room(places=1)
+    earlier = HitState(None)
+    if has_own_load:
+        queue.loads(earlier, 10_000, 1, 0.01, None)
+    stops = []
+    for _ in range(10):
+        if not has_own_load:
+            queue.waits_for_other_load(earlier, 10_000, 1)
+        stops.append(queue.has_no_place(queue.later))
+        queue.step(0.125)
+    assert stops == [True] * 8 + [False] * 2
+
+
+@pytest.mark.parametrize(("order", "stops"), [((-1, 100.0), True), ((0, 100.0), False), ((1, 0.0), False)])
+def test_only_a_more_urgent_load_keeps_its_place_whatever_the_settings_are(order, stops):
+    queue = Queue(limit_s=0)
+    queue.loads_ahead = True
+    queue.room = lambda: Room(places=1)
+    queue.loads(HitState(None, order=order), 16, 1, 0.01, None)
+    assert queue.has_no_place(queue.later) == stops
+
+
+def test_a_load_of_a_later_request_keeps_no_place():
+    queue = Queue()
+    queue.room = lambda: Room(places=1)
+    queue.loads(queue.later, 4096, 1, 0.01, None)
+    assert not queue.has_no_place(HitState(None))
+
+
+@pytest.mark.parametrize(("age_s", "stops"), [(0.25, True), (LIMIT_S, False)])
+def test_nobody_passes_a_lookup_until_the_limit(age_s, stops):
+    queue = Queue()
+    queue.waits_for_lookup(HitState(None), -age_s)
+    assert queue.holds_back(queue.later, 1) == stops
+
+
+@pytest.mark.parametrize(("blocks", "stops"), [(40, False), (41, True)])
+def test_a_request_passes_those_behind_a_load_if_it_leaves_them_their_blocks(blocks, stops):
+    queue = Queue()
+    for _ in range(2):
+        queue.waits_for_other_load(HitState(None), 480, 30)
+    assert queue.holds_back(queue.later, 1, blocks) == stops
+
+
+def test_a_request_that_is_asked_twice_in_a_step_does_not_wait_for_itself():
+    queue = Queue()
+    queue.waits_for_lookup(queue.later, 0.0)
+    queue.waits_for_other_load(queue.later, 1600, 100)
+    assert not queue.has_no_place(queue.later)
+    assert not queue.holds_back(queue.later, 1, 100)
