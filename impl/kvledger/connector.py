@@ -6,11 +6,10 @@ from kvledger.vllm_glue.interface import check_hooks, check_names
 # below or an AttributeError at the first request.
 check_names()
 
-import functools
 import logging
 import os
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar, cast
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
@@ -63,26 +62,12 @@ _HIT_SOURCES = {metrics.MEMORY: CacheHitSource.HOST, metrics.DISK: CacheHitSourc
 # The front end never builds a connector. It imports this module while it checks its configuration.
 watch_front_end()
 
-Hook = TypeVar("Hook", bound=Callable[..., Any])
-
-
-def _without_store(result: object = None) -> Callable[[Hook], Hook]:
-    """In an engine that serves without the store, the hook does nothing and returns `result`."""
-
-    def decorate(hook: Hook) -> Hook:
-        @functools.wraps(hook)
-        def guarded(self: "MooncakeLedgerConnector", *args: Any, **kwargs: Any) -> Any:
-            return hook(self, *args, **kwargs) if self._sides.obstacle is None else result
-
-        return cast("Hook", guarded)
-
-    return decorate
-
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     """Keeps full KV blocks in a Mooncake store, under the protocol of `docs/internals/protocol.md`.
 
-    If kvledger cannot store a model's KV, the engine logs a warning and serves without the store.
+    If kvledger cannot store a model's KV, the engine logs a warning and serves without the store. `Sides.obstacle` is
+    then set, and the hooks do nothing. Each hook checks that itself, because a decorator would add calls to every step.
 
     Raises:
         ConfigError: a setting that cannot work, or a set-up that would give wrong output. It names field, value and remedy.
@@ -205,8 +190,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     # -- scheduler side ----------------------------------------------------
 
-    @_without_store()
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
+        if self._sides.obstacle:
+            return
         super().bind_kv_cache_manager(kv_cache_manager)
         self._sides.bind_manager(self.scheduler_side, kv_cache_manager)
         if not self._hears_of_steps and (scheduler := reach.scheduler()) is not None:
@@ -218,24 +204,29 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
                 has_one_stage=self._vllm_config.parallel_config.pipeline_parallel_size == 1,
             )
 
-    @_without_store()
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
+        if self._sides.obstacle:
+            return
         self.scheduler_side.blocks.bind(gpu_block_pool)
 
-    @_without_store()
     def on_new_request(self, request: "Request") -> None:
+        if self._sides.obstacle:
+            return
         self.scheduler_side.arrived(request)
 
-    @_without_store(result=False)
     def may_load_async(self, request: "Request") -> bool:
+        if self._sides.obstacle:
+            return False
         return self.scheduler_side.may_load(request)
 
-    @_without_store(result=(0, False))
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
+        if self._sides.obstacle:
+            return 0, False
         return self.scheduler_side.match(request, num_computed_tokens)
 
-    @_without_store()
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
+        if self._sides.obstacle:
+            return
         self.scheduler_side.admitted(request, num_external_tokens)
         reach.count_only_loaded_tokens(request)
 
@@ -246,63 +237,72 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             known = super().get_external_cache_hit_sources(request, num_external_tokens)
         return known
 
-    @_without_store(result=NoPlan())
     def build_connector_meta(self, scheduler_output: "SchedulerOutput") -> KVConnectorMetadata:
+        if self._sides.obstacle:
+            return NoPlan()
         side = self.scheduler_side
         return LedgerMetadata(side.build_step(scheduler_output), stats=side.meter.on)
 
-    @_without_store()
     def update_connector_output(self, connector_output: "KVConnectorOutput") -> None:
-        self._sides.exporter.add(connector_output.kv_connector_stats)
+        if self._sides.obstacle:
+            return
+        side = self.scheduler_side
+        if connector_output.kv_connector_stats is not None:
+            self._sides.exporter.add(connector_output.kv_connector_stats)
         if not self._hears_of_steps:  # a program calls the hooks without vLLM's scheduler
-            self.scheduler_side.step_ended()
-        self.scheduler_side.loads_ended(
+            side.step_ended()
+        side.loads_ended(
             connector_output.finished_recving or (),
             connector_output.failed_recving or (),
             connector_output.invalid_block_ids or (),
         )
         meta = connector_output.kv_connector_worker_meta
-        if isinstance(meta, LedgerWorkerMetadata):
-            self.scheduler_side.compare_copies(meta.samples)
-            self.scheduler_side.found_nan(meta.nan_blocks)
-            self.scheduler_side.time_loads(meta.load_seconds)
-            self.scheduler_side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
-            self.scheduler_side.lose(meta.dead_kinds)
+        if meta is not None and isinstance(meta, LedgerWorkerMetadata):
+            side.compare_copies(meta.samples)
+            side.found_nan(meta.nan_blocks)
+            side.time_loads(meta.load_seconds)
+            side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
+            side.lose(meta.dead_kinds)
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
 
-    @_without_store(result=(False, None))
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
+        if self._sides.obstacle:
+            return False, None
         receipt = self.scheduler_side.receipt(request)
         self.scheduler_side.finished(request)
         return False, receipt
 
-    @_without_store(result=False)
     def register_finished_partial_tail(
         self, request: "Request", block_ids: tuple[list[int], ...], partial_tail_offloads: list[tuple[int, int, int]]
     ) -> bool:
+        if self._sides.obstacle:
+            return False
         self.scheduler_side.ended_within_block(request, partial_tail_offloads)
         return False
 
-    @_without_store()
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
         """Under vLLM's engine, the scheduler has asked its ranks already. Other programs get an error here."""
+        if self._sides.obstacle:
+            return
         self._sides.check_ranks([rank for rank in metadata.values() if isinstance(rank, RankHandshake)])
 
-    @_without_store(result=False)
     def has_pending_block_frees(self) -> bool:
+        if self._sides.obstacle:
+            return False
         return self.scheduler_side.has_pending_block_frees()
 
     def has_pending_push_work(self) -> bool:
         return self._sides.scheduler is not None and self._sides.scheduler.has_open_jobs()
 
-    @_without_store(result=True)
     def reset_cache(self) -> bool | None:
+        if self._sides.obstacle:
+            return True
         side = self.scheduler_side
         return side.reset(refused=not side.blocks.is_empty())
 
@@ -314,36 +314,43 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     # -- rank side ---------------------------------------------------------
 
-    @_without_store()
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        if self._sides.obstacle:
+            return
         self._sides.register(self.rank_side, kv_caches)
 
-    @_without_store()
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
+        if self._sides.obstacle:
+            return None
         return None if self._sides.is_child else self._sides.handshake()
 
-    @_without_store()
     def on_kv_cache_ready(self) -> None:
+        if self._sides.obstacle:
+            return
         self.rank_side.check_memory()
 
-    @_without_store()
     def unregister_kv_caches(self) -> None:
+        if self._sides.obstacle:
+            return
         self.rank_side.unregister()
 
-    @_without_store()
     def restore_kv_caches(self) -> None:
+        if self._sides.obstacle:
+            return
         self.rank_side.restore()
 
     def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
         self._before_the_forward = reach.handled_exception()
         if isinstance(connector_metadata, LedgerMetadata):
-            self.rank_side.meter.on = connector_metadata.stats
-            self.rank_side.bind(connector_metadata.plan)
+            side = self.rank_side
+            side.meter.on = connector_metadata.stats
+            side.bind(connector_metadata.plan)
 
-    @_without_store()
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
+        if self._sides.obstacle:
+            return
         self.rank_side.start_loads()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
@@ -352,15 +359,17 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: Any, **kwargs: Any) -> None:
         """Nothing: whole blocks are stored from `wait_for_save` on."""
 
-    @_without_store()
     def wait_for_save(self) -> None:
+        if self._sides.obstacle:
+            return
         # Up to 0.33 vLLM calls this from a `finally`, so also while an exception of the forward is on its way up.
         # An exception that was there before the forward belongs to a caller who runs the engine in an `except` block.
         self.rank_side.submit_stores(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
 
-    @_without_store(result=(None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """The rank hands out one result. vLLM asks for its parts through this hook and the next three, so these parts wait."""
+        if self._sides.obstacle or not self.rank_side.has_work():
+            return None, None
         results = self.rank_side.collect()
         self._failed_loads |= results.failed_loads
         self._bad_blocks |= results.bad_blocks
@@ -402,7 +411,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
         side = self._sides.scheduler or self._sides.rank
         figures = side.telemetry() if side is not None else None
-        stats = LedgerStats(figures) if figures else None
+        if not figures:
+            return None
+        stats = LedgerStats(figures)
         self._sides.exporter.add(stats)
         return stats
 
@@ -420,8 +431,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> KVConnectorPromMetrics:
         return LedgerPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
-    @_without_store(result=())
     def take_events(self) -> Iterable["KVCacheEvent"]:
+        if self._sides.obstacle:
+            return ()
         events = self.scheduler_side.observer.events
         return events.take() if events is not None else ()
 

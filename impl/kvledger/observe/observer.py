@@ -27,8 +27,13 @@ def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[
 
     @functools.wraps(method)
     def call(self: "Observer", /, *arguments: P.args, **named: P.kwargs) -> None:
-        with self.faults.contained("metrics, events or recording"):
+        try:
             method(self, *arguments, **named)
+        except Exception:
+            with self.faults.contained(
+                "metrics, events or recording"
+            ):  # entered only now, because that takes four calls
+                raise
 
     return call
 
@@ -127,12 +132,12 @@ class Observer:
         self._job_times.begin(jobs, now)
 
     @_contained
-    def begin_step(self, output: "SchedulerOutput", now: float) -> None:
-        self.token_time.begin(output, now)
+    def begin_step(self, output: "SchedulerOutput", clock: Callable[[], float]) -> None:
+        self.token_time.begin(output, clock)
 
     @_contained
-    def end_step(self, now: float) -> None:
-        self.token_time.end(now)
+    def end_step(self, clock: Callable[[], float]) -> None:
+        self.token_time.end(clock)
         if self._savings is not None:
             self._savings.end_step()
 

@@ -1,6 +1,7 @@
 """Where hits came from, and how much computing time the store's hits saved. Works per step and per load, never per block."""
 
 from collections import deque
+from collections.abc import Callable
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
@@ -21,30 +22,36 @@ class TokenTime:
     """Seconds that the engine needs for one prompt token.
 
     This times steps, not requests: requests of one batch share a step, and their times would count it several times.
+    Decode steps are not timed, and do not even read the clock.
     """
 
     def __init__(self, steps_in_flight: int) -> None:
         self.seconds: float | None = None
-        self._open: deque[tuple[float, int]] = deque(maxlen=steps_in_flight)
+        self._open: deque[tuple[float, int] | None] = deque(maxlen=steps_in_flight)
+        """The begin and the tokens of each step in flight, if the step counts."""
         self._timed: deque[tuple[float, int]] = deque(maxlen=KEPT)
         self._last_end = 0.0
 
-    def begin(self, output: "SchedulerOutput", now: float) -> None:
+    def begin(self, output: "SchedulerOutput", clock: Callable[[], float]) -> None:
         """A step is built. It counts if at least half of its tokens belong to prompts."""
         tokens = output.total_num_scheduled_tokens
         prompt = tokens - len(output.num_scheduled_tokens)  # each request may be decoding one token
         if prompt >= MIN_PROMPT_TOKENS:
             prompt -= sum(map(len, output.scheduled_spec_decode_tokens.values()))
-        self._open.append((now, tokens if prompt >= max(MIN_PROMPT_TOKENS, tokens / 2) else 0))
+        counts = prompt >= MIN_PROMPT_TOKENS and 2 * prompt >= tokens
+        self._open.append((clock(), tokens) if counts else None)
 
-    def end(self, now: float) -> None:
+    def end(self, clock: Callable[[], float]) -> None:
         """The oldest step is over. Its wait for the step before it does not count."""
         if not self._open:
             return
-        begun, tokens = self._open.popleft()
-        took, self._last_end = now - max(begun, self._last_end), now
-        if tokens:
-            self._timed.append((took / tokens, tokens))
+        step = self._open.popleft()
+        if step is None and not any(self._open):
+            return
+        previous_end, self._last_end = self._last_end, clock()
+        if step is not None:
+            begun, tokens = step
+            self._timed.append(((self._last_end - max(begun, previous_end)) / tokens, tokens))
             if len(self._timed) >= ENOUGH:
                 self.seconds = self._median()
 

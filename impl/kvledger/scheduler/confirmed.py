@@ -102,6 +102,10 @@ class Verdicts:
     refused: list[int] = field(default_factory=list)
 
 
+_NO_VERDICTS = Verdicts()
+"""Most steps share this object, so nothing may add to it."""
+
+
 class _Step(NamedTuple):
     number: int
     scheduled: dict[str, int]
@@ -374,6 +378,8 @@ class ConfirmedBlocks:
 
     def take_verdicts(self) -> Verdicts:
         verdicts = self._verdicts
+        if not (verdicts.confirmed or verdicts.refused):
+            return _NO_VERDICTS
         self._verdicts = Verdicts()
         return verdicts
 

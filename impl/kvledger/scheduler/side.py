@@ -9,7 +9,7 @@ import itertools
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -29,7 +29,20 @@ from kvledger.observe.observer import Observer
 from kvledger.observe.savings import TokenTime
 from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import Abandoned, Copied, Job, Kind, Ledger, Released, Report, Result, Settled, StepPlan, Use
+from kvledger.protocol import (
+    Abandoned,
+    Copied,
+    Job,
+    Kind,
+    Ledger,
+    Prefetches,
+    Released,
+    Report,
+    Result,
+    Settled,
+    StepPlan,
+    Use,
+)
 from kvledger.protocol.views import SideView
 from kvledger.scheduler._legacy import OldSchedulerCalls
 from kvledger.scheduler.accounts import Accounts
@@ -76,6 +89,19 @@ SIBLING_LOADS = (
 )
 
 
+class _Work(NamedTuple):
+    """The parts of a `StepPlan` that a quiet step lacks."""
+
+    loads: Sequence[Job] = ()
+    stores: Sequence[Job] = ()
+    early_loads: tuple[int, ...] = ()
+    samples: tuple[tuple[int, int], ...] = ()
+    prefetches: Prefetches | None = None
+
+
+_NO_WORK = _Work()
+
+
 class SchedulerSide(OldSchedulerCalls):
     """Everything that runs in vLLM's EngineCore process."""
 
@@ -102,6 +128,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._settings = settings
         self._plan = plan
         self.keys = keys
+        self._agreement = keys.agreement
         self._ledger = ledger
         self._lookups = lookups
         self._client = lookups.client if lookups is not None and settings.enable_lookup else None
@@ -202,6 +229,8 @@ class SchedulerSide(OldSchedulerCalls):
         self._arrivals = itertools.count()
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
+        self._quiet_tokens: int | None = None
+        """A step with so many tokens is quiet. None if the next step may have work."""
 
     def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
         """Begin the upkeep of the store's memory and of these tiers. Call this before the first request."""
@@ -268,6 +297,8 @@ class SchedulerSide(OldSchedulerCalls):
         self._stop_admissions = stop_admissions
 
     def _state(self, request: "Request") -> RequestState:
+        """For a hook that tells of a request. The next step must then look for work."""
+        self._quiet_tokens = None
         state = self._requests.get(request)
         if state is None:
             state = self._requests[request] = RequestState(request)
@@ -372,18 +403,65 @@ class SchedulerSide(OldSchedulerCalls):
         has_wrong_state = self._plan.recurrent and (went_further or self._plan.has_draft)
         return bool(self._plan.ahead or has_wrong_state)
 
-    def build_step(self, output: "SchedulerOutput") -> StepPlan:  # noqa: C901
-        """The jobs of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.
+    def build_step(self, output: "SchedulerOutput") -> StepPlan:
+        """The plan of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.
 
-        A preempted id ends its generation only if the generation is older than the preemption. After a reset, vLLM admits a
-        request again in the same step that lists the request as preempted (contract G7).
+        Every step follows the weights and awaits its confirmation. A quiet step (`_may_be_quiet`) needs nothing else.
         """
         if self._resume_admissions is not None:
             self._resume_admissions()
             self._resume_admissions = None
-        now = self._clock()
-        if output.num_scheduled_tokens:  # an empty step may come in the middle of an update, or while the ranks sleep
+        forward = bool(output.num_scheduled_tokens)
+        if forward:  # an empty step may come in the middle of an update, or while the ranks sleep
             self._follow_weights(admitting=False)
+        self.observer.begin_step(output, self._clock)
+        tokens = output.total_num_scheduled_tokens
+        is_quiet = tokens == self._quiet_tokens and not (output.preempted_req_ids or output.has_sync_kv_loads)
+        loads, stores, early_loads, samples, prefetches = _NO_WORK if is_quiet else self._find_work(output)
+        verdicts = self.confirmed.begin_step(output, stores)
+        stores = stores if self.hears_of_outputs else self._trust_step(output, stores)
+        cancelled = (*self._cancelled, *verdicts.refused)
+        self._cancelled.clear()
+        discard, self._saves.discard = tuple(self._saves.discard), []
+        if not is_quiet:
+            self._quiet_tokens = tokens if self._may_be_quiet() else None
+        return StepPlan(
+            namespace=self._agreement,
+            jobs=(*loads, *stores),
+            cancelled=cancelled,
+            discard=discard,
+            forward=forward,
+            samples=samples,
+            uses=() if self._uses is None else self._take_uses(self._uses),
+            holds_stores=self.hears_of_outputs,
+            confirmed=tuple(verdicts.confirmed),
+            prefetches=prefetches,
+            step=self.confirmed.last_step if self.early_loads.are_possible else 0,
+            early_loads=early_loads,
+            loads_at_bind=bool(loads) and self.early_loads.start_at_bind,
+        )
+
+    def _may_be_quiet(self) -> bool:
+        """Whether this step leaves nothing for `_find_work`. Whatever waits for a later step must be listed here.
+
+        Further steps with as many tokens are then quiet, until vLLM brings, admits, preempts or ends a request, or the
+        epoch changes. No report can come meanwhile, because no job is open.
+        """
+        return not (
+            self._saves.pending
+            or self.has_open_jobs()
+            or len(self._requests) != len(self._admissions)  # a request waits in vLLM's queue
+            or (self._lookups is not None and self._lookups.unread_rechecks)
+            or self._copy_check.wants_blocks
+            or self._plan.recurrent  # vLLM may hand over a state in any step
+        )
+
+    def _find_work(self, output: "SchedulerOutput") -> _Work:
+        """A preempted id ends its generation only if the generation is older than the preemption.
+
+        After a reset, vLLM admits a request again in the same step that lists the request as preempted (contract G7).
+        """
+        now = self._clock()
         prefetches = None
         with self._contained("lookups"):
             self._hits.new_step(output.total_num_scheduled_tokens)
@@ -409,33 +487,12 @@ class SchedulerSide(OldSchedulerCalls):
             self.observer.step([*loads, *stores, *unproven], now)
             if self._uses is not None:
                 self._uses.emitted(stores)
-        self.observer.begin_step(output, now)
         samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
         stores, dropped = self._copy_check.sort(stores)
         if dropped or unproven:
             self._drop([*dropped, *unproven])
         early_loads = self.early_loads.among(loads, output, previous_in_flight=self.confirmed.awaits_output)
-        verdicts = self.confirmed.begin_step(output, stores)
-        stores = stores if self.hears_of_outputs else self._trust_step(output, stores)
-        cancelled = (*self._cancelled, *verdicts.refused)
-        self._cancelled.clear()
-        discard, self._saves.discard = tuple(self._saves.discard), []
-        forward = bool(output.num_scheduled_tokens)
-        return StepPlan(
-            namespace=self.keys.agreement,
-            jobs=(*loads, *stores),
-            cancelled=cancelled,
-            discard=discard,
-            forward=forward,
-            samples=samples,
-            uses=() if self._uses is None else self._take_uses(self._uses),
-            holds_stores=self.hears_of_outputs,
-            confirmed=tuple(verdicts.confirmed),
-            prefetches=prefetches,
-            step=self.confirmed.last_step if self.early_loads.are_possible else 0,
-            early_loads=early_loads,
-            loads_at_bind=self.early_loads.start_at_bind,
-        )
+        return _Work(loads, stores, early_loads, samples, prefetches)
 
     def _sibling_loads(self) -> None:
         if Kind.STORE not in self._never and not self._ledger.mute:
@@ -452,7 +509,7 @@ class SchedulerSide(OldSchedulerCalls):
     def step_ended(self, output: "SchedulerOutput | None" = None) -> None:
         """The output of this schedule has arrived; by default, that of the oldest schedule. Call this before `apply_reports`."""
         self.confirmed.end_step(output)
-        if output is not None:
+        if output is not None and output.scheduled_new_reqs:
             self.changes.step_ended(output)
 
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
@@ -632,6 +689,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""
+        self._quiet_tokens = None
         state = self._requests.pop(request, None) or RequestState(request)
         if self.confirmed.is_loading(request):
             reach.uncount_loaded_answer(request)
@@ -726,6 +784,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._hits.reset()  # the lookups have asked for the old names
 
     def _begin_epoch(self, epoch: Epoch) -> set[str]:
+        self._quiet_tokens = None
         loading = self._ledger.reset(epoch.name, refused=epoch.mute)
         for admission in list(self._admissions):
             if admission.request_id not in loading:
@@ -747,8 +806,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def telemetry(self) -> Figures:
         """News for vLLM's stats; empty in most steps. vLLM asks once at the end of each step."""
-        self.observer.end_step(self._clock())
-        if not self.meter.is_due(busy=self._ledger.has_open_jobs() or len(self._admissions) > 0):
+        self.observer.end_step(self._clock)
+        if not (self.meter.on and self.meter.is_due(busy=len(self._admissions) > 0 or self._ledger.has_open_jobs())):
             return {}
         with self._contained("metrics, events or recording"):
             of_lookups = self._lookups.readings() if self._lookups is not None else {}

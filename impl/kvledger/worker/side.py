@@ -150,6 +150,7 @@ class RankSide:
         self._replicas = replicas
         self._whole_loads = whole_loads
         self._keys = keys
+        self._agreement = keys.agreement
         self._client = client
         self._clock = clock = clock or running_time
         self._record_fence = record_fence
@@ -176,6 +177,8 @@ class RankSide:
         self._fences: dict[int, Fence] = {}
         self._load_fences = LoadFences()
         self._told: dict[int, Job] = {}
+        self._unreported: set[int] = set()
+        """The ids of all jobs from `bind` until `collect` has handed out their reports."""
         self._holds_stores = False
         self._held: dict[int, Job] = {}
         """Stores that wait for the scheduler side's verdict. It comes with the first plan after their step's output."""
@@ -369,40 +372,46 @@ class RankSide:
         Raises:
             SetupError: the scheduler side names objects in another namespace than this rank.
         """
-        if plan.namespace != self._keys.agreement:
+        if plan.namespace != self._agreement:
             raise SetupError(
                 field="namespace",
                 value=plan.namespace,
-                remedy=f"rank {self._rank} works in namespace {self._keys.agreement}: scheduler and ranks see "
+                remedy=f"rank {self._rank} works in namespace {self._agreement}: scheduler and ranks see "
                 "different model files, settings, secrets or hardware; make them equal, or set weights_version",
             )
-        self._drop_told("never submitted")
-        self._answer_samples(computed=False)
-        self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
+        if self._told:
+            self._drop_told("never submitted")
+        if self._to_sample or plan.samples:
+            self._answer_samples(computed=False)
+            self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
         self._forward = plan.forward
         self._holds_stores = plan.holds_stores
-        self._apply_verdicts(plan)
-        self._told = {job.job_id: job for job in plan.jobs}
-        if plan.jobs:
-            self.meter.note_work()
-        self._load_fences.bind(plan, lambda: self._record_fence(self._device))
-        late = self._clock() + self._settings.load_timeout_s
-        for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
-            self._loads[job.job_id] = job, late
-            self._load_times.open(job.job_id)
-            self._locations.open(job)
+        if self._held:
+            self._apply_verdicts(plan)
+        if plan.jobs or plan.step:
+            self._tell(plan)
         for job_id in plan.cancelled:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard and self._threads is not None:
             self._threads.discard(plan.discard)
         for keeper in self.keepers:
             keeper.follow(plan)
-        if plan.loads_at_bind:
+        if plan.loads_at_bind and self._told:
             self._accept(Kind.LOAD)
 
+    def _tell(self, plan: StepPlan) -> None:
+        """A numbered step needs its fence even without jobs, because an early load of the next step waits for it."""
+        for job in plan.jobs:
+            self._told[job.job_id] = job
+            self._unreported.add(job.job_id)
+            self.meter.note_work()
+        self._load_fences.bind(plan, lambda: self._record_fence(self._device))
+        for job in (job for job in plan.jobs if job.kind is Kind.LOAD):
+            self._loads[job.job_id] = job, self._clock() + self._settings.load_timeout_s
+            self._load_times.open(job.job_id)
+            self._locations.open(job)
+
     def _apply_verdicts(self, plan: StepPlan) -> None:
-        if not self._held:
-            return
         self._drop(self._take_held(plan.cancelled), "not confirmed")
         if confirmed := self._take_held(plan.confirmed):
             self.meter.note_work()
@@ -413,18 +422,20 @@ class RankSide:
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads, unless `bind` has started them (vLLM hook `start_load_kv`)."""
-        self._accept(Kind.LOAD)
+        if self._told:
+            self._accept(Kind.LOAD)
 
     def submit_stores(self, *, forward_failed: bool) -> None:
         """`RankAccept` for the step's stores behind a compute fence (vLLM hook `wait_for_save`).
 
         After a forward that raised, nothing of the step may be published: its stores are dropped.
         """
-        self._answer_samples(computed=not forward_failed)
+        if self._to_sample:
+            self._answer_samples(computed=not forward_failed)
         if forward_failed:
             self._drop_told("the forward failed")
-            return
-        self._accept(Kind.STORE)
+        elif self._told:
+            self._accept(Kind.STORE)
 
     def _answer_samples(self, *, computed: bool) -> None:
         """`Answer` of the model `Copies`: each question gets one answer, also if the step has computed nothing."""
@@ -503,6 +514,15 @@ class RankSide:
         self._drop(self._told.values(), why)
         self._told = {}
 
+    def has_work(self) -> bool:
+        """False if `collect` would neither do nor return anything, as in most decode steps.
+
+        This also watches for silent calls, because a prefetch has no job, and a call may outlive its job.
+        """
+        if self._unreported or self._results.samples or self._nan_blocks:
+            return True
+        return self._threads is not None and bool(self._threads.silent_loads())
+
     def collect(self) -> StepResults:
         """`TakeReports` and `Poll`: hand out all that has happened since the last call (vLLM hook `get_transfer_results`).
 
@@ -522,6 +542,7 @@ class RankSide:
         self._results.copied += self._ledger.take_copied()
         for report in self._ledger.take_reports():
             self._results.reports.append(report)
+            self._unreported.discard(report.job_id)
             self._fences.pop(report.job_id, None)
             if report.job_id in self._loads:
                 self._tell_ended(report)
@@ -611,7 +632,7 @@ class RankSide:
 
     def telemetry(self) -> Figures:
         """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
-        if not self.meter.is_due(busy=not self._ledger.is_idle()):
+        if not (self.meter.on and self.meter.is_due(busy=bool(self._unreported) and not self._ledger.is_idle())):
             return {}
         with self._faults.contained("metrics"):
             return self._figures()

@@ -13,6 +13,10 @@ from kvledger.protocol import Result
 Plain: Any = SimpleNamespace
 
 
+def at(now: float) -> Any:
+    return lambda: now
+
+
 def step(*tokens: int, drafts: int = 0) -> Any:
     return Plain(
         total_num_scheduled_tokens=sum(tokens),
@@ -36,17 +40,27 @@ def step(*tokens: int, drafts: int = 0) -> Any:
 def test_the_time_of_a_prompt_token(steps, seconds):
     timer = TokenTime(1)
     for number, (output, took) in enumerate(steps):
-        timer.begin(output, 100 * number)
-        timer.end(100 * number + took)
+        timer.begin(output, at(100 * number))
+        timer.end(at(100 * number + took))
     assert timer.seconds == seconds
 
 
 def test_a_step_in_flight_is_not_timed_while_it_waits():
     timer = TokenTime(2)
-    timer.begin(step(1), 0)
+    timer.begin(step(1), at(0))
     for now in range(5):
-        timer.begin(step(1000), now)
-        timer.end(now + 1)
+        timer.begin(step(1000), at(now))
+        timer.end(at(now + 1))
+    assert timer.seconds == 0.001
+
+
+def test_the_wait_for_a_decode_step_does_not_count_either():
+    timer = TokenTime(2)
+    for now in range(0, 30, 10):
+        timer.begin(step(1), at(now))
+        timer.begin(step(1000), at(now))
+        timer.end(at(now + 5))
+        timer.end(at(now + 6))
     assert timer.seconds == 0.001
 
 

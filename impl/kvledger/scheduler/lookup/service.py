@@ -95,6 +95,8 @@ class LookupService:
         self._queue: queue.SimpleQueue[Lookup | None] = queue.SimpleQueue()
         self._open: deque[Lookup] = deque()  # lookups that wait for their next call; only the thread uses this
         self._rechecks: deque[Lookup] = deque()  # the same for rechecks
+        self.unread_rechecks: set[Lookup] = set()
+        """The rechecks whose `result` the scheduler's thread has not got yet."""
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._health = health
@@ -118,6 +120,8 @@ class LookupService:
         lookup = make(hashes, epoch, self._clock())
         lookup.really_asked_at = self._real_clock()
         self.counters.asked += 1
+        if lookup.keeps:
+            self.unread_rechecks.add(lookup)
         if not self.alive():
             self._miss_of_the_dead([lookup])
             return lookup
@@ -173,7 +177,10 @@ class LookupService:
                 self._refuse(lookup)
             elif self._idle_time() >= lookup.deadline:
                 self._time_out(lookup)
-        return lookup.found if lookup.done else None
+        if not lookup.done:
+            return None
+        self.unread_rechecks.discard(lookup)
+        return lookup.found
 
     def _has_tier(self) -> bool:
         return self._health.is_up(LOOKUP) or any(not tier.health.is_away for tier in self._tiers)

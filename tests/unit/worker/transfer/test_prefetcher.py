@@ -226,3 +226,12 @@ def test_a_put_without_a_final_answer_leaves_its_rows_in_quarantine(rank, copy):
     rank.settle()
     ((address,),) = rank.store.addresses
     assert address not in rank.free_rows()
+
+
+def test_a_silent_prefetch_is_noticed_in_a_step_without_jobs(rank):
+    gate = rank.hold(Folder, "read_each")
+    rank.prefetch([1])
+    assert gate.reached.wait(HANG_S)
+    rank.now += 2 * rank.settings.silence_timeout_s
+    assert not rank.side.has_work()
+    assert rank.side.snapshot().faults == {"read_file call silent": 1}
