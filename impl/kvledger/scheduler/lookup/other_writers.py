@@ -3,7 +3,7 @@
 Spec: `InStore`. A block counts as found if the store has all its shards in one form.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvledger.keys import Form, KeySpace, by_form
@@ -27,6 +27,9 @@ class KeyQuery:
     places: dict[bytes, Place] = field(default_factory=dict)
     """Like `Lookup.places`, but without the form."""
     in_memory: Sequence[Sequence[int]] = ()
+    """Empty until the store's memory has been asked."""
+    signs: "Sequence[KeyQuery]" = ()
+    """The query's first `signs_of`, if they go to the store's memory in the same call as the query."""
 
     def keys(self, space: KeySpace) -> list[str]:
         """The keys to ask for: all names for the first shard, then all names for the next shard, and so on."""
@@ -72,25 +75,29 @@ def as_found(lookup: Lookup, names: Sequence[bytes], forms: Forms) -> list[KeyQu
     return [KeyQuery(lookup, alike, form, forms[form]) for form, alike in groups.items()]
 
 
+def signs_of(query: KeyQuery, forms: Forms, among: Iterable[Form]) -> list[KeyQuery]:
+    """For each form, a query for one shard of the first block that is not found. A scan needs that shard of all its blocks."""
+    names = query.names if query.lookup.scanning else query.names[query.leading : query.leading + 1]
+    return [KeyQuery(query.lookup, names, form, forms[form][-1:]) for form in among]
+
+
 def find_elsewhere(queries: Sequence[KeyQuery], forms: Forms, ask: Callable[[Sequence[KeyQuery]], None]) -> None:
     """Ask for the missing blocks in the other `forms`, and add the blocks that are found to each query's `found`.
 
-    For a query's first missing block, one call asks for one shard in each other form. If that shard exists, a second call asks
-    for the rest of the query in this form. This repeats at the next gap. All queries share these calls, so a plain miss
-    costs one more call. A lookup that is `scanning` asks for one shard in each other form for all its names.
+    One call asks for the signs of a query's first missing block. If a sign exists, a second call asks for the rest of the query
+    in that form. This repeats at the next gap. All queries share these calls. The store's memory has already answered
+    `KeyQuery.signs`, so only the tiers are asked for those.
     """
     _, *others = forms
-    scans = [(one, form) for one in queries if one.lookup.scanning and not one.failed for form in others]
-    seen = [KeyQuery(one.lookup, one.names, form, forms[form][-1:]) for one, form in scans]
+    scans = [one for one in queries if one.lookup.scanning and not one.failed]
+    seen = [(one, sign) for one in scans for sign in one.signs or signs_of(one, forms, others)]
     if seen:
-        ask(seen)
-    for (one, _), there in zip(scans, seen, strict=True):
+        ask([sign for _, sign in seen])
+    for one, there in seen:
         one.found = [1 if theirs == 1 else own for own, theirs in zip(one.found, there.found, strict=True)]
     ends = [one for one in queries if others and not one.lookup.scanning]
     while ends := [one for one in ends if one.leading < len(one.names) and not one.failed]:
-        signs = [
-            [KeyQuery(one.lookup, [one.names[one.leading]], form, forms[form][-1:]) for form in others] for one in ends
-        ]
+        signs = [one.signs if one.signs and not one.leading else signs_of(one, forms, others) for one in ends]
         ask([sign for mine in signs for sign in mine])
         more = [
             [

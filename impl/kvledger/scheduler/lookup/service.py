@@ -31,7 +31,7 @@ from kvledger.observe import metrics, readings
 from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.below import ask_tiers
 from kvledger.scheduler.lookup.memory import ask_store
-from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere
+from kvledger.scheduler.lookup.other_writers import KeyQuery, as_found, find_elsewhere, signs_of
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup
 from kvledger.scheduler.lookup.recent import RecentAnswers
 from kvledger.scheduler.lookup.tiers import note_tiers
@@ -334,7 +334,6 @@ class LookupService:
             else:
                 self._count_down(lookup)
                 hashes = lookup.next(room)
-            lookup.begun = True
             batch.append((lookup, hashes))
             room -= len(hashes)
         return batch
@@ -372,6 +371,11 @@ class LookupService:
     def _ask_all_forms(self, batch: LookupBatch) -> list[KeyQuery]:
         """Ask for every shard of these blocks: first in this engine's own form, and after a miss in the other forms."""
         asked = [KeyQuery(lookup, hashes, self._keys.form, range(self._shards)) for lookup, hashes in batch]
+        _, *others = self._forms
+        for one in asked:
+            if self._asks_for_signs_at_once(one.lookup):
+                one.signs = signs_of(one, self._forms, others)
+            one.lookup.begun = True
         self._ask(asked)
         for one in asked:
             one.lookup.places |= one.places
@@ -380,10 +384,18 @@ class LookupService:
             note_tiers(self._client, self._keys, asked, self._forms)
         return asked
 
+    def _asks_for_signs_at_once(self, lookup: Lookup) -> bool:
+        """Whether this question also asks for the other forms, so that a miss needs no second call. A scan always needs them.
+
+        A question that leases what it finds would keep an unused copy of a hit's first block from eviction.
+        """
+        return lookup.scanning or (not (lookup.begun or lookup.keeps) and self._client.can_probe())
+
     def _ask(self, queries: Sequence[KeyQuery]) -> None:
         """Ask for the keys of all queries in one call, and give each query its answers."""
-        answers = iter(self._ask_memory(queries))
-        for one in queries:
+        unasked = [query for one in queries if not one.in_memory for query in (one, *one.signs)]
+        answers = iter(self._ask_memory(unasked))
+        for one in unasked:
             one.on_answer([list(islice(answers, len(one.names))) for _ in one.shards])
             one.lookup.is_trial = False
         ask_tiers(self._tiers, self._keys, queries, self._worked)
