@@ -211,7 +211,7 @@ def make_request(number: int) -> Request:
 def admit(world: World, hits: Hits, number: int):
     """The length of the request's hit in blocks, and its load. Whatever fails, a load names only whole blocks."""
     request = world.requests[number]
-    tokens, _ = hits.match(world.states[request], 0, 0)
+    tokens = hits.match(world.states[request], 0, 0).tokens
     assert tokens is not None
     needed = world.needed(number, tokens // BLOCK)
     table, groups = [int(name in needed) for name in world.names[number]], len(hits._plan.groups)
