@@ -72,6 +72,10 @@ def each_change() -> Lanes:
     ]
 
 
+def compare(minutes: int, *more: str) -> tuple[str, ...]:
+    return ("./dev", "compare", "--vllm", NEWEST, f"--minutes={minutes}", f"--seed={selection.seed()}", *more)
+
+
 def nightly() -> Lanes:
     generate = (
         "./dev",
@@ -97,6 +101,7 @@ def nightly() -> Lanes:
             ALL_CUDA,
             on_vllm(NEWEST, "--deep"),
             Stage("the generated test, 30 minutes", generate),
+            Stage("the differential test, 20 minutes", compare(20)),
             Stage("mutation tests", ("scripts/mutation.sh",)),
         ],
     ]
@@ -111,6 +116,7 @@ def release() -> Lanes:
         [
             *second,
             *(on_vllm(older, marker="vllm_interface") for older in OLDER),
+            Stage("the differential test with the previous release", compare(10, f"--against={selection.PREVIOUS}")),
             Stage("lower bounds of the dependencies", ("scripts/lower_bounds.sh",)),
             *deep[1::2],
         ],

@@ -79,6 +79,34 @@ def test_a_checkpoint_with_fp8_kv_has_one_namespace_in_one_process_and_in_severa
     )
 
 
+def reset_at_once(folder, master, own_process):
+    from vllm import SamplingParams
+
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = own_process
+    llm = engine(folder, master, load_format="dummy")
+    loop = llm.llm_engine
+    for first in range(10):
+        prompt = {"prompt_token_ids": [*range(first, first + 100)]}
+        llm.generate(prompt, SamplingParams(max_tokens=1, detokenize=False), use_tqdm=False)
+        assert llm.reset_prefix_cache()
+        params = SamplingParams(max_tokens=40, ignore_eos=True, detokenize=False)
+        loop.add_request(str(first), {"prompt_token_ids": [*range(first + 100, first + 200)]}, params)
+        outputs = loop.step()
+        assert llm.reset_prefix_cache(reset_running_requests=True)
+        while loop.has_unfinished_requests():
+            outputs += loop.step()
+        assert len(outputs[-1].outputs[0].token_ids) == 40
+    loop.engine_core.shutdown()
+
+
+@pytest.mark.parametrize("own_process", ["0", "1"])
+def test_a_reset_succeeds_right_after_a_prompt_and_loses_no_token(run, tmp_path, own_process):
+    (tmp_path / "model").mkdir()
+    config = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", **SIZES}
+    (tmp_path / "model/config.json").write_text(json.dumps(config))
+    run(reset_at_once, own_process)
+
+
 def change(folder, master, _):
     from vllm import SamplingParams
     from vllm.lora.request import LoRARequest

@@ -12,8 +12,11 @@ from vllm.config import KVTransferConfig
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
 from kvledger.settings.loading import load_settings
+from kvledger.vllm_glue import empty_steps
+from kvledger.vllm_glue.empty_steps import EmptySteps
 from kvledger.worker.build import check_sleep_mode
 from tests.support.calls import with_calls
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 
@@ -55,9 +58,27 @@ def test_what_is_stored_and_loaded_after_a_sleep_is_right(make, mode):
     engine.assert_right()
 
 
-def test_an_engine_in_this_process_does_not_sleep_while_it_stores(make):
-    """An engine process steps until nothing is in flight; this one is called too early, and says so."""
-    engine = make(transfer_mode="direct")
+def waits_before_resets(engine):
+    EmptySteps(engine.core).before_resets(engine.connector.scheduler_side.holds_blocks)
+    return engine
+
+
+@pytest.mark.parametrize("mode", ["staged", "direct"])
+def test_an_engine_in_this_process_ends_its_saves_before_it_sleeps(make, mode, monkeypatch):
+    monkeypatch.setattr(empty_steps, "RESET_WAIT_S", HANG_S)
+    engine = waits_before_resets(make(transfer_mode=mode, fixed_weights=True))
+    engine.add("a", PROMPT, max_tokens=1)
+    engine.run(engine.requests["a"].is_finished)
+    engine.core.sleep()
+    engine.core.wake_up()
+    engine.run_to_idle()
+    assert engine.serve("b", [*PROMPT, 1]) == BLOCKS * engine.shape.block_size
+    engine.assert_right()
+
+
+def test_an_engine_in_this_process_does_not_sleep_while_a_save_hangs(make, monkeypatch):
+    monkeypatch.setattr(empty_steps, "RESET_WAIT_S", 0.05)
+    engine = waits_before_resets(make(transfer_mode="direct"))
     held = hold(engine.clients["rank0"], "exists")
     engine.add("a", PROMPT, max_tokens=1)
     engine.run(engine.requests["a"].is_finished)
