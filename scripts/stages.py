@@ -49,9 +49,12 @@ def changed(base: str, files: Collection[str]) -> Lanes:
     def concerns(folder: str, *, is_long: bool = True) -> bool:
         return selection.is_concerned(folder, files, is_long=is_long)
 
+    needs_newest = (
+        concerns("tests/published/") or concerns("tests/differential/") or concerns("tests/runner/", is_long=False)
+    )
     more = [
         (ALL_MODELS, concerns("tests/proof/")),
-        (on_vllm(NEWEST, "--since", base), concerns("tests/published/") or concerns("tests/runner/", is_long=False)),
+        (on_vllm(NEWEST, "--since", base), needs_newest),
         (ALL_CUDA, concerns("tests/gpu/")),
     ]
     return [

@@ -1,7 +1,7 @@
 """Draws engines and their workloads. A seed gives the same draw on every host."""
 
 import random
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvledger_conformance.engine import compat
@@ -76,16 +76,13 @@ class Workload:
             tokens[ask.document] = max(ask.shared, tokens.get(ask.document, 0))
         return {document: count for document, count in tokens.items() if count}
 
-    def with_asks(self, asks):
-        return replace(self, asks=tuple(asks))
-
 
 def draw_setup(seed):
     draw = random.Random(f"setup {seed}")
     model = draw.choices(list(WINDOWS), [4, 1, 1])[0]
     return Setup(
         model=model,
-        block=512 if model == "recurrent state" else draw.choice([16, 64, 128, 128]),
+        block=512 if model == "recurrent state" else draw.choice([16, 64, 64, 128, 128, 128]),
         cache_tokens=draw.choice([24_576, 36_864, 49_152, 65_536, 262_144]),
         places=draw.choice([1, 2, 4, 8, 8, 32, 256, 256]),
         step_tokens=draw.choice([2048, 8192, 8192]),
@@ -98,12 +95,13 @@ def draw_setup(seed):
 
 def draw_workload(seed, setup):
     draw = random.Random(f"workload {seed}")
-    asks = draw.choice([_batch_job, _crowded_queue, _crowded_queue, _conversations])(draw, setup)
+    kind = draw.choice([_batch_job, _crowded_queue, _crowded_queue, _conversations])
+    asks = kind(draw, setup)
     if setup.policy == "priority":
         asks = [ask._replace(priority=draw.choice([0, 1, 1, 2])) for ask in asks]
     if draw.random() < 0.3:
         asks += [_impatient(draw, draw.choice(asks).at_s, number) for number in range(draw.randint(1, 6))]
-    store = draw.choice([FORGETFUL, COLD, WARM])
+    store = draw.choice([FORGETFUL, COLD, FORGETFUL if kind is _conversations else WARM, WARM])
     call = draw.choice([None, RESET, RESET, RESET_RUNNING])
     return Workload(tuple(sorted(asks, key=lambda ask: ask.at_s)), store, call)
 
@@ -132,22 +130,24 @@ def _crowded_queue(draw, setup):
     running = min(setup.places - 1, 7)
     asks = [Ask(0.0, 0, 0, 20, draw.randint(answer // 2, answer)) for _ in range(running)]
     gap_s = draw.choice([0.0, 0.0, 0.02, 0.2])
-    question = draw.choice([8, 8, 1024])
+    question = draw.choice([8, 8, 8, 1024, 1024, 4096])
+    popular = draw.choice([0.0, 0.2, 0.8])
     at_s = 0.05
-    for number in range(draw.randint(8, 48)):
+    for number in range(draw.randint(8, 48 if question < 4096 else 16)):
         at_s += gap_s * draw.expovariate(1)
         if number and draw.random() < (0.5 if number < 3 else 0.1):
             asks.append(Ask(at_s, 0, 0, _length(draw, draw.choice([512, 8192, 8192])), answer))
         else:
-            document = draw.randint(1, number + 1) if draw.random() < 0.2 else number + 1
+            document = draw.randint(1, 3) if draw.random() < popular else number + 1
             asks.append(Ask(at_s, document, _length(draw, 2048), _length(draw, question), _length(draw, answer)))
     return asks
 
 
 def _conversations(draw, setup):
-    """Long conversations take turns, and together exceed a small cache."""
-    sessions = draw.randint(2, 4)
-    tokens = [draw.randint(4096, min(15_000, setup.cache_tokens // 2)) for _ in range(sessions)]
+    """Long conversations take turns, and together exceed a small cache by a part of one conversation."""
+    together = int(min(setup.cache_tokens, 65_536) * draw.uniform(1.0, 1.4))
+    sessions = together // 15_000 + 1
+    tokens = [together // sessions - draw.randint(0, 512) for _ in range(sessions)]
     answer = draw.choice([1, 1, 16])
     gap_s = draw.choice([0.5, 2.0, 2.0])
     asks = []

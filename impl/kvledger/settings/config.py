@@ -148,7 +148,7 @@ class Settings:
     lookup_async: bool = _setting(
         True,
         config_values.flag,
-        "Lets other requests run while a request waits for its lookup. With `false`, the scheduler waits for each "
+        "Lets running requests go on while a request waits for its lookup. With `false`, the scheduler waits for each "
         "lookup.",
     )
     enable_lookup: bool = _setting(
@@ -330,8 +330,8 @@ class Settings:
         0.5,
         config_values.number(at_most=1),
         "The fraction of vLLM's KV blocks that unfinished saves may hold. The engine [adjusts this "
-        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length. Lower it if saves "
-        "cause preemptions.",
+        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length, and the saves of a "
+        "few steps. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
@@ -396,8 +396,8 @@ class Settings:
     hit_wait_s: float = _setting(
         0.3,
         config_values.seconds(may_be_0=True),
-        "About how long a long prefill may wait to let [an earlier hit](docs/start/how-it-works.md#on-a-busy-engine) "
-        "go first. Set 0 if only throughput counts.",
+        "About how long a request may wait to let [an earlier request](docs/start/how-it-works.md#on-a-busy-engine) go "
+        "first, which waits for its lookup or its load. Set 0 if only throughput counts.",
     )
     max_prefetch_bytes: int | None = _setting(
         None,

@@ -9,7 +9,7 @@ The scheduler side calls only `hits.Hits` for each request. A lookup passes thes
 - `recent.py` lets the lookups of a burst share their answers.
 - `questions.py` decides which blocks a lookup asks for next, and where its hit ends.
 
-On a busy engine, `overtaking.py` keeps a hit's place in the queue, and `prefetches.py` chooses what the ranks read ahead.
+On a busy engine, `overtaking.py` keeps the order of vLLM's queue, and `prefetches.py` chooses what the ranks read ahead.
 
 The words of this folder:
 

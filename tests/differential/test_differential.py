@@ -1,0 +1,45 @@
+"""Plays fixed seeds. `./dev compare` searches new seeds for longer."""
+
+import subprocess
+import sys
+
+import pytest
+
+from bench import commits
+from tests.differential import search
+from tests.differential.engine import running_store
+from tests.support.programs import missing
+from tests.support.releases import since
+
+pytestmark = since(36)
+RELEASE_0_7 = "1175ceb7"
+FAULTS_OF_0_7 = {11: ("own cache", "call"), 12: ("saved tokens", "hit tokens"), 14: ("first token",)}
+"""By seed: the rules that 0.7.0 breaks."""
+SEEDS = (*FAULTS_OF_0_7, 6, 9, 16)
+"""The further seeds have a sliding window, priorities, and recurrent state."""
+
+
+@pytest.fixture(scope="module")
+def store():
+    with running_store() as client:
+        yield client
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_kvledger_does_no_worse(store, seed):
+    losses = [loss for comparison in search.compare(*search.draw(seed), store) for loss in comparison.losses()]
+    assert [loss for loss in losses if not loss.is_inherent] == [], f"./dev compare --seed {seed} --count 1 --show"
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", FAULTS_OF_0_7)
+def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
+    if not commits.exists(RELEASE_0_7):
+        missing(f"this checkout does not have commit {RELEASE_0_7}")
+    commits.unpack(RELEASE_0_7, tmp_path)
+    command = [sys.executable, "-m", __package__, f"--seed={seed}", "--count=1"]
+    done = subprocess.run(
+        command, env=commits.variables(tmp_path), capture_output=True, text=True, timeout=900, check=False
+    )
+    assert [rule for rule in FAULTS_OF_0_7[seed] if f"FINDING, {rule}:" not in done.stdout] == [], done.stderr[-2000:]
+    assert done.returncode == 1
