@@ -253,6 +253,7 @@ def report_counted_twice() -> Iterator[Swap]:
                         entry.reading = entry.reading - {min(entry.reading)} | {rank}
         return apply(self, report, now)
 
+    yield RankSide, "has_work", lambda _: True  # the repeated report may be all that a step has to tell
     yield RankSide, "collect", with_the_last_reports
     yield Ledger, "apply_report", apply_report
 
