@@ -31,6 +31,8 @@ class HitState:
     """The request's place in vLLM's queue. The lowest value comes first."""
     yields_since: Moment | None = None
     """When the request began to wait for an earlier request's load."""
+    passed_by: int = 0
+    """The tokens to compute of the later requests that have passed its prefill meanwhile."""
     prefetched_since: float | None = None
     has_loaded: bool = False
     """Whether its load has succeeded, and its next admission is its first step."""

@@ -193,8 +193,8 @@ class Hits:
     def match(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
 
-        The answer is `LATER` if the lookup is not finished, or if another request is loading these blocks. It is `STOP` if
-        the request would overtake an earlier request.
+        The answer is `LATER` if the lookup is not finished, if another request is loading these blocks, or if a long
+        prefill would overtake an earlier hit. It is `STOP` if the request would take what an earlier request needs.
         """
         if self.overtaking.has_no_place(state):
             return STOP
@@ -203,7 +203,9 @@ class Hits:
             return offer
         new_tokens = state.request.num_tokens - num_computed_tokens
         tokens_to_compute = 0 if _is_prefilled_elsewhere(state.request) else new_tokens - offer.tokens
-        return STOP if self.overtaking.holds_back(state, tokens_to_compute, self._blocks_for(new_tokens)) else offer
+        if not self.overtaking.holds_back(state, tokens_to_compute, self._blocks_for(new_tokens)):
+            return offer
+        return STOP if self.overtaking.is_stopped else LATER
 
     def _blocks_for(self, tokens: int) -> int:
         return min(self._plan.begun(tokens), self._plan.max_blocks_per_request)
@@ -358,6 +360,7 @@ class Hits:
         state.has_loaded = False
         state.held_since = None
         state.yields_since = None
+        state.passed_by = 0
         state.prefetched_since = None
 
     def _begin(self, load: AcceptedLoad, prefetched_since: float | None) -> None:

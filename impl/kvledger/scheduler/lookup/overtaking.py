@@ -57,14 +57,18 @@ class Overtaking:
         self._behind_lookups: set[HitState] = set()
         self._behind_loads: dict[HitState, int] = {}
         """With the blocks that each request needs."""
-        self._is_stopped = False
+        self._held: HitState | None = None
+        """The long prefill that waits for a hit."""
+        self.is_stopped = False
+        """Whether no further request may begin."""
 
     def new_step(self) -> None:
         self._step += 1
         self._first_steps.clear()
         self._behind_lookups.clear()
         self._behind_loads.clear()
-        self._is_stopped = False
+        self._held = None
+        self.is_stopped = False
 
     # -- the requests that vLLM passes over ----------------------------------
 
@@ -100,12 +104,12 @@ class Overtaking:
         self._behind_lookups.discard(state)  # a caller may ask twice in a step
         self._behind_loads.pop(state, None)
         kept = 0 if self.loads_ahead else len(self._behind_lookups) + len(self._behind_loads)
-        if not self._is_stopped and (kept or self._loading):
+        if not self.is_stopped and (kept or self._loading):
             free = self.room().places
             if kept + len(self._loading) >= free:
                 kept += sum(self._keeps_place(other, hit, state) for other, hit in self._loading.items())
-                self._is_stopped = kept >= max(1, free)
-        return self._is_stopped
+                self.is_stopped = kept >= max(1, free)
+        return self.is_stopped
 
     def _keeps_place(self, other: HitState, hit: _Hit, later: HitState) -> bool:
         """A request with a higher priority keeps its place until its load has ended."""
@@ -116,32 +120,46 @@ class Overtaking:
         return other.order < later.order and not self._is_over(Moment(hit.computed_at, hit.due.step))
 
     def holds_back(self, state: HitState, tokens_to_compute: int, blocks: int = 0) -> bool:
-        """Whether the queue must stop at this request, which could begin now and would take `blocks` blocks."""
-        self._is_stopped = (
-            bool(self._behind_lookups)
-            or self._takes_kept_blocks(blocks)
-            or self._yields_to_hit(state, tokens_to_compute)
-        )
-        return self._is_stopped
+        """Whether this request must wait, although it could begin now. It would take `blocks` blocks."""
+        self.is_stopped = bool(self._behind_lookups) or self._takes_kept_blocks(blocks)
+        if self.is_stopped:
+            return True
+        if self._held is not None and self._held is not state:
+            self.is_stopped = not self._passes(self._held, tokens_to_compute)
+            return self.is_stopped
+        if not self._yields_to_hit(state, tokens_to_compute):
+            return False
+        self._held = state
+        self._behind_loads[state] = blocks
+        self.is_stopped = self.loads_ahead  # no place is kept then
+        return True
+
+    def _passes(self, held: HitState, tokens_to_compute: int) -> bool:
+        """Later requests may use the wait of a prefill, as long as all of them together are short."""
+        if self._is_long(held.passed_by + tokens_to_compute):
+            return False
+        held.passed_by += tokens_to_compute
+        return True
+
+    def _is_long(self, tokens: int) -> bool:
+        return tokens >= self.step_tokens or self._compute_s(tokens) >= LONG_PREFILL_S
 
     def _takes_kept_blocks(self, blocks: int) -> bool:
         return bool(self._behind_loads) and blocks + sum(self._behind_loads.values()) > self.room().blocks
 
     def _yields_to_hit(self, state: HitState, tokens_to_compute: int) -> bool:
         """A long prefill takes all tokens of each step, so a hit that has loaded meanwhile would wait for all of it."""
-        if not (self._limit_s and (self._loading or self._first_steps)):
-            return False
-        prefill_s = self._compute_s(tokens_to_compute)
-        if prefill_s < LONG_PREFILL_S and tokens_to_compute < self.step_tokens:
+        if not (self._limit_s and (self._loading or self._first_steps) and self._is_long(tokens_to_compute)):
             return False
         if state.yields_since is not None and self._is_over(state.yields_since):
             return False
-        if not self._has_earlier_hit(state, tokens_to_compute, prefill_s):
+        if not self._has_earlier_hit(state, tokens_to_compute):
             return False
         state.yields_since = state.yields_since or self._now()
         return True
 
-    def _has_earlier_hit(self, state: HitState, tokens_to_compute: int, prefill_s: float) -> bool:
+    def _has_earlier_hit(self, state: HitState, tokens_to_compute: int) -> bool:
+        prefill_s = self._compute_s(tokens_to_compute)
         slow_tiers = {hit.tier for hit in self._loading.values() if self._is_over(hit.due)}
         hits = {other: hit for other, hit in self._loading.items() if hit.tier not in slow_tiers}
         latest = self._clock() + min(self._limit_s, WAIT_SHARE * max(prefill_s, LONG_PREFILL_S))

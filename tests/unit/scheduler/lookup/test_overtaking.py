@@ -72,13 +72,31 @@ def test_a_prefill_waits_for_the_last_moment_of_a_long_load():
     assert queue.holds_back(queue.prefill, LONG)
 
 
-def test_the_queue_stays_stopped_for_the_rest_of_the_step():
+def test_requests_pass_a_waiting_prefill_until_they_are_long_together_and_then_the_queue_stops():
     queue = Queue()
+    queue.room = Room
     queue.hit()
-    assert queue.holds_back(queue.prefill, LONG)
-    assert queue.has_no_place(queue.later)
-    queue.step(0.0)
-    assert not queue.has_no_place(queue.later)
+    waits = []
+    for _ in range(3):
+        queue.step(0.0)
+        assert not queue.has_no_place(queue.prefill)
+        assert queue.holds_back(queue.prefill, LONG)
+        assert not queue.is_stopped
+        waits.append(queue.holds_back(queue.later, 1500))
+    assert waits == [False, False, True]
+    assert queue.has_no_place(HitState(None))
+
+
+@pytest.mark.parametrize(
+    ("room", "loads_ahead", "stops"),
+    [(Room(3, 100), False, False), (Room(2, 100), False, True), (Room(3, 99), False, True), (Room(3, 100), True, True)],
+)
+def test_a_waiting_prefill_keeps_its_place_and_its_blocks(room, loads_ahead, stops):
+    queue = Queue()
+    queue.room, queue.loads_ahead = lambda: room, loads_ahead
+    queue.hit()
+    assert queue.holds_back(queue.prefill, LONG, 90)
+    assert (queue.has_no_place(queue.later) or queue.holds_back(queue.later, 1, 10)) == stops
 
 
 @pytest.mark.parametrize(
