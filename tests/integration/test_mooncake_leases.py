@@ -81,17 +81,18 @@ def test_objects_behind_a_gap_get_no_lease_and_a_miss_costs_one_call(make_world,
     assert (world.service.counters.calls, world.service.counters.lease_calls) == (1, 1 if PROBES and hit else 0)
 
 
-def test_a_miss_asks_for_the_other_forms_in_the_same_call_if_that_leases_nothing(make_world):
+def test_a_miss_asks_for_the_other_forms_in_the_same_call(make_world):
     world = make_world(heads=Heads(4, 2), reads_old=True)
-    assert (world.find(HASHES), world.service.counters.calls) == (0, 1 if PROBES else 2)
+    assert (world.find(HASHES), world.service.counters.calls) == (0, 1)
 
 
 def test_a_long_hit_is_leased_under_the_keys_of_its_writers(make_world):
     world, names = make_world(heads=Heads(4, 2), reads_old=True), [bytes([i]) * 4 for i in range(20)]
     hit = world.put(names[:10]) | world.put(names[10:15], of=4) | world.put(names[15:], old=True)
     world.put(names[:2], of=4)
+    sign = world.keys.object_keys(shard=3, names=names[:1], of=4)
     assert world.find(names) == len(names)
-    assert world.leased() == hit
+    assert world.leased() == (hit if PROBES else hit.union(sign))
 
 
 def test_a_hit_that_a_window_shortens_leases_only_what_it_loads(make_world):

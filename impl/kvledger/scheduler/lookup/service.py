@@ -97,6 +97,7 @@ class LookupService:
         self._rechecks: deque[Lookup] = deque()  # the same for rechecks
         self.unread_rechecks: set[Lookup] = set()
         """The rechecks whose `result` the scheduler's thread has not got yet."""
+        self._has_seen_copy = False  # of a found block, in another form
         self._heard_at = -math.inf  # when the store last answered in time
         self.counters = LookupCounters()
         self._health = health
@@ -379,6 +380,8 @@ class LookupService:
         self._ask(asked)
         for one in asked:
             one.lookup.places |= one.places
+            if one.leading and not one.lookup.scanning and any(sign.leading for sign in one.signs):
+                self._has_seen_copy = True
         find_elsewhere(asked, self._forms, self._ask)
         if self._has_disks and self._meter.on and not self._health.has_failed(LOOKUP):
             note_tiers(self._client, self._keys, asked, self._forms)
@@ -387,9 +390,10 @@ class LookupService:
     def _asks_for_signs_at_once(self, lookup: Lookup) -> bool:
         """Whether this question also asks for the other forms, so that a miss needs no second call. A scan always needs them.
 
-        A question that leases what it finds would keep an unused copy of a hit's first block from eviction.
+        A question that leases what it finds also renews an unused copy of a hit's first block. That may happen only once.
         """
-        return lookup.scanning or (not (lookup.begun or lookup.keeps) and self._client.can_probe())
+        is_first = not (lookup.begun or lookup.keeps)
+        return lookup.scanning or (is_first and (not self._has_seen_copy or self._client.can_probe()))
 
     def _ask(self, queries: Sequence[KeyQuery]) -> None:
         """Ask for the keys of all queries in one call, and give each query its answers."""

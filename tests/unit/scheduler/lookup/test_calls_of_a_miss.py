@@ -89,5 +89,9 @@ def test_a_hit_in_another_form_costs_one_more_call(start, space):
 @pytest.mark.parametrize(("probes", "keeps"), [(False, False), (True, True)], ids=["Mooncake 0.3.13", "a recheck"])
 def test_a_question_that_leases_spares_the_copies(start, probes, keeps):
     master = Master(stored(SIZES, 0) | stored(SIZES, -1), probes=probes)
-    assert find(start(master, SIZES), make=partial(Lookup, keeps=keeps)) == len(NAMES)
+    service = start(master, SIZES)
+    if not keeps:
+        find(service)  # shows that the store has copies
+        master.leased.clear()
+    assert find(service, make=partial(Lookup, keeps=keeps)) == len(NAMES)
     assert master.leased == stored(SIZES, 0)
