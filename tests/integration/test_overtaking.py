@@ -87,7 +87,9 @@ def test_who_waits(loading, policy, later, waits):
 
 
 @pytest.mark.parametrize("later", [random_prompt(2), random_prompt(3)], ids=["hit", "miss"])
-@pytest.mark.parametrize("facts", [{"max_num_seqs": 2}, {"num_blocks": 58, "max_model_len": 208}], ids=["place", "blocks"])
+@pytest.mark.parametrize(
+    "facts", [{"max_num_seqs": 2}, {"num_blocks": 58, "max_model_len": 208}], ids=["place", "blocks"]
+)
 def test_nobody_takes_what_a_waiting_prefill_needs(loading, later, facts):
     engine = loading(**facts)
     requests = [add_long(engine), add(engine, "later", later)]

@@ -21,7 +21,7 @@ class EmptySteps:
     """For vLLM's EngineCore `core`."""
 
     def __init__(self, core: Any) -> None:
-        self._core = weakref.proxy(core)
+        self._core: Any = weakref.proxy(core)
         self._reset = without_owner(core, "reset_prefix_cache")
         self._steps = {method: without_owner(core, method) for method in ("step", "step_with_batch_queue")}
         self._results: deque[Any] = deque()
