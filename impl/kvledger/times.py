@@ -32,7 +32,7 @@ USUAL_ELECTION_S = 10.0
 ANSWER_VALID_S = LEASE_S / 2
 """How long a lookup's answer may wait for admission. The rest of the lease is for the lookup itself and for the load."""
 MISS_VALID_S = 0.1
-"""How long a miss may wait for admission. No lease protects it, but a save takes about this long anyway."""
+"""How long a miss may wait for admission without a new question, and how long its request waits for that answer."""
 SHARED_ANSWER_S = LEASE_S / 10
 """How long the lookups of a burst share an answer."""
 RENEW_S = 0.3 * LEASE_S

@@ -10,6 +10,7 @@ ends, and begins there. If the guess was too high, or the lookup ended within vL
 Any engine may save the missed block while the request waits. So an old miss is *probed* with one question for that block.
 """
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -62,6 +63,8 @@ class PendingLookup:
     """If this lookup leaves out a slow tier: the tokens of the hit that was declined."""
     probe: Lookup | None = None
     """The newest question whether the store has got the missed block meanwhile."""
+    open_in_step: float = -math.inf
+    """The last step in which the request had to wait for one of these answers."""
 
     @property
     def newest(self) -> Lookup:
@@ -141,11 +144,13 @@ class RequestLookups:
         self.rechecks = Rechecks(lookups, ledger, self._real_clock, wait, recheck_s, plan)
         self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
         self._asking: set[HitState] = set()
+        self._step = 0
 
     def new_step(self) -> None:
         """At the end of a step, start the lookups of new requests, and renew the allowance."""
         self._ask_ahead()
         self._wait_allowance_s = self._step_wait_s
+        self._step += 1
 
     def arrived(self, state: HitState, *, asks_now: bool = False) -> None:
         """Note a new request. Its lookup usually starts later, together with the lookups of other new requests."""
@@ -209,17 +214,16 @@ class RequestLookups:
     def result(self, state: HitState, names: Sequence[bytes], local: int, most: int) -> PendingLookup | None:
         """The finished lookup for the blocks behind the first `local` blocks and within the first `most` tokens.
 
-        Returns None if the store has not answered when the step's allowance is used up. A probe delays a request by at most
-        one step.
+        Returns None if the store has not answered when the step's allowance is used up.
         """
         self._arrived.pop(state, None)
         asked = state.lookup
         if asked is None or not asked.fits(local, self._ledger.epoch, self._real_clock()):
             asked = self._ask(state, names, local, most)
         self._ask_ahead()
-        has_waited = asked.was_awaited or asked.noted or asked.probe is not None
         found = self._answer(asked)
         if found is None:
+            asked.open_in_step = self._step
             return None
         # Ask again if the miss lies within vLLM's own hit, or if the answer has expired in a pause during the wait.
         is_useless = asked.first + found < local or asked.lookup.age_s(self._real_clock()) >= ANSWER_VALID_S
@@ -227,7 +231,8 @@ class RequestLookups:
         if is_useless or stored_since:
             self._end(state)
             return self.result(state, names, local, most)
-        if stored_since is None and not has_waited:
+        if stored_since is None and self._clock() < asked.newest.asked_at + MISS_VALID_S:
+            asked.open_in_step = self._step
             return None
         asked.local = local
         return asked
@@ -238,7 +243,8 @@ class RequestLookups:
         if lookup.missed is None:
             return 0
         has_news = newest is asked.probe and newest.found
-        if not has_news and newest.age_s(self._real_clock()) >= MISS_VALID_S:
+        has_just_waited = self._step <= asked.open_in_step + 1  # with long steps, it would otherwise wait for ever
+        if not (has_news or has_just_waited) and newest.age_s(self._real_clock()) >= MISS_VALID_S:
             make = partial(Lookup, left_out=lookup.left_out)
             asked.probe = self._lookups.ask([lookup.missed], lookup.epoch, make)
             return self._wait(asked.probe)

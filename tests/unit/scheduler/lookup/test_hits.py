@@ -658,15 +658,28 @@ class TestAMissThatHasWaited:
         e.now += 2 * MISS_VALID_S
         assert e.match(e.a) == HIT
 
-    def test_waits_only_one_step_for_a_slow_store(self, waited):
+    def test_waits_only_for_a_moment_if_the_store_is_slow(self, waited):
         e = waited(lookup_wait_s=0.0)
         e.store.gate.close()
         assert e.match(e.a) == LATER
         e.hits.new_step()
+        assert e.match(e.a) == LATER
+        e.now += 2 * MISS_VALID_S
         assert e.match(e.a) == (8, True)
         probe = e.state(e.a).lookup.probe
         e.accept(e.a, 8)
         assert probe.done
+
+    def test_is_admitted_although_each_step_outlasts_a_probe(self, waited):
+        e = waited(lookup_wait_s=0.0)
+        e.store.gate.close()
+        assert e.match(e.a) == LATER
+        e.store.gate.open()
+        e.await_answers()
+        e.store.gate.close()
+        e.hits.new_step()
+        e.now += 2 * MISS_VALID_S
+        assert e.match(e.a) == (8, True)
 
     def test_does_not_lose_a_late_answer(self, waited):
         e = waited(lookup_wait_s=0.0)
