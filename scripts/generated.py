@@ -121,7 +121,8 @@ def lead_over_in_tree(model: str) -> str:
     """kvledger's smallest and largest lead in points of the hit rate, over all sizes and both routings of coding agents."""
     curves = [published("curves", model, replay) for replay in ("replay", "sessions/replay")]
     leads = [kvledger - in_tree for curve in curves for in_tree, kvledger, _ in hit_rates(curve)]
-    return f"{round(min(leads)):+} to {round(max(leads)):+} points"
+    lowest, highest = (f"{lead:+}" if lead else "0" for lead in (round(min(leads)), round(max(leads))))
+    return f"{lowest} to {highest} points"
 
 
 def gains() -> str:
