@@ -102,12 +102,12 @@ def hit_rates(curve: dict[str, Any]) -> list[list[float]]:
     return [[100 - computed for computed in row] for row in zip(*columns, strict=True)]
 
 
-def hit_rates_table(benchmark: str, no_store: str = "") -> str:
-    """`no_store` names the result that has the same replay without a store."""
+def hit_rates_table(benchmark: str, no_store: str = "", routed: str = "") -> str:
+    """`no_store` names the result that has the same replay without a store. `routed` tells equal rows of two tables apart."""
     lines = ["| model, memory of the store | in-tree | kvledger | an endless store |", "| --- | ---: | ---: | ---: |"]
     for name in REPLAYED_MODELS:
         curve = published("curves", name, benchmark)
-        model = curve["x_name"].partition(":")[0]
+        model = curve["x_name"].partition(":")[0] + routed
         if no_store:
             rate = 100 - published("curves", name, no_store)["series"]["no store"][0]
             lines.append(f"| {model}, no store | {rate:.1f} % | {rate:.1f} % | |")
@@ -240,7 +240,11 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     ("reference/metrics.md", "metrics", metrics_table),
     ("../README.md", "gains", gains),
     ("reference/comparison.md", "agents", functools.partial(hit_rates_table, "replay", "no_store/replay")),
-    ("reference/comparison.md", "sessions", functools.partial(hit_rates_table, "sessions/replay", "sessions/replay")),
+    (
+        "reference/comparison.md",
+        "sessions",
+        functools.partial(hit_rates_table, "sessions/replay", "sessions/replay", " by session"),
+    ),
     ("reference/comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
     ("reference/comparison.md", "hits", hits_table),
     ("reference/comparison.md", "speed", speed_table),
