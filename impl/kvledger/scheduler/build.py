@@ -184,7 +184,7 @@ def bind_manager(
     side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
     side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)
     side.blocks.lists_of = lambda request_id: manager.get_blocks(request_id).blocks
-    if (scheduler := reach.scheduler()) is not None:
+    if reach.has_queue(scheduler := reach.scheduler()):
         side.watch_queue(
             free_places=partial(reach.free_places, weakref.proxy(scheduler)),
             stop_admissions=partial(reach.stop_admissions, manager),

@@ -152,6 +152,13 @@ def defers_frees(vllm_scheduler: Any) -> bool:
     return getattr(vllm_scheduler, "defer_block_free", False) is True and not reads_free_blocks
 
 
+def has_queue(vllm_scheduler: Any) -> bool:
+    """False for a program that calls the hooks in a scheduler's place, and for a plugin's scheduler of its own design."""
+    from vllm.v1.core.sched.scheduler import Scheduler
+
+    return isinstance(vllm_scheduler, Scheduler)
+
+
 def free_places(vllm_scheduler: Any) -> int:
     """How many more requests the batch can take."""
     places = getattr(vllm_scheduler, "max_num_active_reqs", None) or vllm_scheduler.max_num_running_reqs
