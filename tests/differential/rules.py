@@ -3,14 +3,14 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.differential.engine import Outcome
+from tests.differential.engine import STEP_S, Outcome
 from tests.differential.workloads import FORGETFUL, WARM, Setup, Workload
 
-HIT_WAIT_S = 0.3
-"""The documented default. It is not imported, so that a longer default is a finding."""
+HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
+"""The documented defaults. They are not imported, so that a longer default is a finding."""
 TIME_SHARE = 0.02
-SPEEDS = (0.98, 0.95, 0.9)
-"""After a loss, the engine without a connector plays again at these speeds. Its worst result counts."""
+HANDICAPS = (0.98, 0.96, 0.94, 0.92, 0.9)
+"""After a loss, the engine without a connector plays again with these shares of its speed, and of its cache."""
 
 
 class Loss(NamedTuple):
@@ -42,7 +42,7 @@ class Comparison:
             found += self._against_plain("own cache", self._own_misses, self._blocks_slack)
         else:
             found += self._against("in-tree", self.in_tree, "saved tokens", self._unsaved, 0)
-            found += self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._blocks_slack)
+            found += self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._hits_slack)
         if self.workload.store == WARM:
             found += self._against_plain("end", lambda outcome: outcome.end_s, self._end_slack)
             found += self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
@@ -75,17 +75,37 @@ class Comparison:
         return self.setup.block * len(self._patient) // 4
 
     @property
+    def _hits_slack(self):
+        return self._blocks_slack + sum(map(self._computed_during_load, self._patient))
+
+    def _computed_during_load(self, number):
+        """The tokens behind a request's hit that an earlier request had yet to finish when the load began."""
+        ask, served = self.workload.asks[number], self.ours.requests[number]
+        shared = [
+            min(other.shared, ask.shared)
+            for other, theirs in zip(self.workload.asks, self.ours.requests, strict=True)
+            if other.document == ask.document
+            and theirs.place < served.place
+            and other.at_s + theirs.first_token_s > served.admitted_s
+        ]
+        return max(0, max(shared, default=0) - served.own_hit - served.store_hit) if served.store_hit else 0
+
+    def _lookups_s(self, requests):
+        """The scheduler waits for a quick lookup. It does not wait for a slow lookup."""
+        return requests * self.setup.lookup_s if self.setup.lookup_s <= LOOKUP_WAIT_S else 0.0
+
+    @property
     def _end_slack(self):
-        return HIT_WAIT_S + TIME_SHARE * self.plain[0].end_s
+        return HIT_WAIT_S + TIME_SHARE * self.plain[0].end_s + self._lookups_s(len(self._patient))
 
     def _delay_slack(self, number):
         ask, served = self.workload.asks[number], self.ours.requests[number]
         until_s = ask.at_s + served.first_token_s
         longest_step_s = max(end - begin for begin, end in self.ours.steps if end > ask.at_s and begin < until_s)
-        steps = 1 + (self.setup.lookup_s > 0.01)
+        steps = 1 + (self.setup.lookup_s > LOOKUP_WAIT_S)
         if served.store_hit:
             steps += self.setup.depth + self.setup.late_steps
-        return HIT_WAIT_S + steps * longest_step_s + TIME_SHARE * until_s
+        return HIT_WAIT_S + steps * longest_step_s + TIME_SHARE * until_s + self._lookups_s(served.place)
 
     # -- rules -------------------------------------------------------------
 
@@ -141,10 +161,12 @@ class Comparison:
 
     def _against_earlier(self):
         longest_step_s = max(end - begin for begin, end in self.ours.steps)
+        loads = sum(served.store_hit > 0 for served in self.ours.requests)
+        empty_places_s = loads * (self.setup.depth + self.setup.late_steps + 1) * STEP_S / self.setup.places
         measures = {
             "saved tokens": (self._unsaved, 0),
-            "hit tokens": (self._misses, self._blocks_slack),
-            "end": (lambda outcome: outcome.end_s, self._end_slack),
+            "hit tokens": (self._misses, self._hits_slack),
+            "end": (lambda outcome: outcome.end_s, self._end_slack + empty_places_s),
             "first token": (self._longest_delay_s, HIT_WAIT_S + longest_step_s),
             "preemptions": (lambda outcome: max(one.preemptions for one in [outcome, *self.plain]), 0),
             "call": (lambda outcome: outcome.call_succeeded is False, 0),

@@ -1,10 +1,11 @@
 """Plays the workloads of one seed on each engine, and collects kvledger's losses."""
 
 import contextlib
+from dataclasses import replace
 
 from bench.harness import IN_TREE, KVLEDGER, RAW
 from tests.differential.engine import Engine
-from tests.differential.rules import SPEEDS, Comparison
+from tests.differential.rules import HANDICAPS, Comparison
 from tests.differential.workloads import draw_setup, draw_workload
 
 WORKLOADS = 6
@@ -28,7 +29,8 @@ def compare(setup, workloads, store, earlier=None):
     plain = Engine(RAW, setup, store)
     for workload, ours, in_tree, before in zip(workloads, *sides, earlier or [None] * len(workloads), strict=True):
         comparison = Comparison(setup, workload, ours, in_tree, [plain.play(workload)], before)
-        if comparison.losses():
-            comparison.plain += [plain.play(workload, speed=speed) for speed in SPEEDS]
+        for share in HANDICAPS if comparison.losses() else ():
+            smaller = Engine(RAW, replace(setup, cache_tokens=int(share * setup.cache_tokens)), store)
+            comparison.plain += [plain.play(workload, speed=share), smaller.play(workload)]
         comparisons.append(comparison)
     return comparisons

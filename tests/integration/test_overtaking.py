@@ -111,6 +111,20 @@ def test_a_request_that_loads_keeps_the_last_place_and_vllm_does_not_go_through_
     engine.assert_right()
 
 
+@pytest.mark.parametrize(
+    ("facts", "loads"),
+    [({}, True), ({"policy": "priority"}, False), ({"num_blocks": 17, "max_model_len": 64}, False)],
+    ids=str,
+)
+def test_the_next_hit_loads_before_it_has_a_place_if_that_harms_nobody(loading, facts, loads):
+    engine = loading(max_num_seqs=1, **facts)
+    request = add(engine, "next hit", random_prompt(2))
+    steps(engine)
+    assert bool(request.num_computed_tokens) == loads
+    engine.gate.open()
+    engine.assert_right()
+
+
 def test_a_store_that_hangs_holds_back_one_prefill_for_a_moment_and_then_nobody(loading):
     engine = loading(hit_wait_s=0.3)
     engine.run(add_long(engine).is_finished)

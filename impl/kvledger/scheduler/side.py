@@ -292,7 +292,14 @@ class SchedulerSide(OldSchedulerCalls):
     ) -> None:
         """vLLM's scheduler calls the hooks. See `reach.free_places`, `reach.stop_admissions` and `Overtaking.loads_ahead`."""
         blocks = self.blocks
-        self._hits.overtaking.room = lambda: Room(free_places(), blocks.pool.get_num_free_blocks())
+        # Running requests need room to grow. With priorities, vLLM would serve a loaded hit before a more urgent request.
+        never_spare = self._plan.num_blocks if self._is_by_priority else self._plan.num_blocks // 2
+
+        def room() -> Room:
+            free = blocks.pool.get_num_free_blocks()
+            return Room(free_places(), free, spare_blocks=free - never_spare)
+
+        self._hits.overtaking.room = room
         self._hits.overtaking.loads_ahead = loads_ahead
         self._stop_admissions = stop_admissions
 

@@ -196,16 +196,25 @@ class Hits:
         The answer is `LATER` if the lookup is not finished, if another request is loading these blocks, or if a long
         prefill would overtake an earlier hit. It is `STOP` if the request would take what an earlier request needs.
         """
-        if self.overtaking.has_no_place(state):
-            return STOP
+        overtaking = self.overtaking
+        new_tokens = state.request.num_tokens - num_computed_tokens
+        blocks = self._blocks_for(new_tokens)
+        has_place = not overtaking.has_no_place(state)
+        if overtaking.is_stopped or not (has_place or overtaking.may_load_without_place(blocks)):
+            return self._stop()
         offer = self._offer(state, num_computed_tokens, accepted)
+        if not (has_place or offer.tokens):
+            return self._stop()
         if offer.tokens is None:
             return offer
-        new_tokens = state.request.num_tokens - num_computed_tokens
         tokens_to_compute = 0 if _is_prefilled_elsewhere(state.request) else new_tokens - offer.tokens
-        if not self.overtaking.holds_back(state, tokens_to_compute, self._blocks_for(new_tokens)):
+        if not overtaking.holds_back(state, tokens_to_compute, blocks):
             return offer
-        return STOP if self.overtaking.is_stopped else LATER
+        return STOP if overtaking.is_stopped else LATER
+
+    def _stop(self) -> Offer:
+        self.overtaking.is_stopped = True
+        return STOP
 
     def _blocks_for(self, tokens: int) -> int:
         return min(self._plan.begun(tokens), self._plan.max_blocks_per_request)

@@ -24,6 +24,8 @@ class Room(NamedTuple):
 
     places: float = math.inf
     blocks: float = math.inf
+    spare_blocks: int = 0
+    """The free blocks that hits may take before they have a place."""
 
 
 class _Hit(NamedTuple):
@@ -100,16 +102,25 @@ class Overtaking:
     # -- the requests behind them --------------------------------------------
 
     def has_no_place(self, state: HitState) -> bool:
-        """Whether the queue must stop at this request, because all free places belong to earlier requests."""
+        """Whether all free places belong to earlier requests."""
         self._behind_lookups.discard(state)  # a caller may ask twice in a step
         self._behind_loads.pop(state, None)
         kept = 0 if self.loads_ahead else len(self._behind_lookups) + len(self._behind_loads)
-        if not self.is_stopped and (kept or self._loading):
-            free = self.room().places
-            if kept + len(self._loading) >= free:
-                kept += sum(self._keeps_place(other, hit, state) for other, hit in self._loading.items())
-                self.is_stopped = kept >= max(1, free)
-        return self.is_stopped
+        if not (kept or self._loading):
+            return False
+        free = max(1, self.room().places)
+        if kept < free <= kept + len(self._loading):
+            kept += sum(self._keeps_place(other, hit, state) for other, hit in self._loading.items())
+        return kept >= free
+
+    def may_load_without_place(self, blocks: int) -> bool:
+        """A place stays empty during a load, unless the hit has loaded before. vLLM then gives it the next free place.
+
+        That keeps the order if all earlier requests load from the memory, because a rank takes these loads in turn.
+        """
+        if self._behind_lookups or self._behind_loads or blocks > self.room().spare_blocks:
+            return False
+        return all(hit.tier is None for hit in self._loading.values())
 
     def _keeps_place(self, other: HitState, hit: _Hit, later: HitState) -> bool:
         """A request with a higher priority keeps its place until its load has ended."""

@@ -12,6 +12,7 @@ Any engine may save the missed block while the request waits. So an old miss is 
 
 import math
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
 PATIENT_S = 1.0
 """An engine whose steps may wait so long for lookups prefers complete answers to speed. It also waits for rechecks."""
+LATE_PROBES, PROBE_PAUSE_S = 3, 10.0
+"""If so many probes in a row have missed their step, the next probe comes after this pause."""
 
 
 @dataclass(slots=True)
@@ -145,6 +148,7 @@ class RequestLookups:
         self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
         self._asking: set[HitState] = set()
         self._step = 0
+        self._late_probes: deque[float] = deque(maxlen=LATE_PROBES)
 
     def new_step(self) -> None:
         """At the end of a step, start the lookups of new requests, and renew the allowance."""
@@ -244,11 +248,23 @@ class RequestLookups:
             return 0
         has_news = newest is asked.probe and newest.found
         has_just_waited = self._step <= asked.open_in_step + 1  # with long steps, it would otherwise wait for ever
-        if not (has_news or has_just_waited) and newest.age_s(self._real_clock()) >= MISS_VALID_S:
-            make = partial(Lookup, left_out=lookup.left_out)
-            asked.probe = self._lookups.ask([lookup.missed], lookup.epoch, make)
-            return self._wait(asked.probe)
-        return 0 if asked.probe is None else self._lookups.result(asked.probe, 0.0)
+        is_old = newest.age_s(self._real_clock()) >= MISS_VALID_S
+        if has_news or has_just_waited or not (is_old and self._probe_pays(lookup.missed)):
+            return 0 if asked.probe is None else self._lookups.result(asked.probe, 0.0)
+        asked.probe = self._lookups.ask([lookup.missed], lookup.epoch, partial(Lookup, left_out=lookup.left_out))
+        had_time = 2 * self._wait_allowance_s >= self._step_wait_s
+        found = self._wait(asked.probe)
+        if found is not None:
+            self._late_probes.clear()
+        elif had_time:
+            self._late_probes.append(self._clock())
+        return found
+
+    def _probe_pays(self, missed: bytes) -> bool:
+        """A slow store would delay each admission. It is asked only for a block that this engine has saved itself."""
+        late = self._late_probes
+        is_slow = len(late) == LATE_PROBES and self._clock() < late[-1] + PROBE_PAUSE_S
+        return not is_slow or bool(self._ledger.known_among([missed]))
 
     def _answer(self, asked: PendingLookup) -> int | None:
         """Only one step waits for a lookup. The lookup of a long hit takes many steps, and must not slow them all down."""

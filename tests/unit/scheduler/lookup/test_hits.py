@@ -681,6 +681,23 @@ class TestAMissThatHasWaited:
         e.now += 2 * MISS_VALID_S
         assert e.match(e.a) == (8, True)
 
+    def test_is_not_probed_for_a_while_after_three_late_probes_unless_this_engine_has_saved_it(self, waited):
+        e = waited(lookup_wait_s=0.0)
+
+        def is_probed():
+            e.store.gate.close()
+            tokens, _ = e.match(e.a)
+            e.store.gate.open()
+            e.await_answers()
+            e.hits.new_step()
+            e.hits.new_step()
+            e.now += 2 * MISS_VALID_S
+            return tokens is None
+
+        assert [is_probed() for _ in range(5)] == [True] * 3 + [False] * 2
+        e.ledger._selection.known.add([HASHES[2]])
+        assert is_probed()
+
     def test_does_not_lose_a_late_answer(self, waited):
         e = waited(lookup_wait_s=0.0)
         e.store.answers.clear()

@@ -84,7 +84,24 @@ def test_requests_pass_a_waiting_prefill_until_they_are_long_together_and_then_t
         assert not queue.is_stopped
         waits.append(queue.holds_back(queue.later, 1500))
     assert waits == [False, False, True]
-    assert queue.has_no_place(HitState(None))
+    assert queue.is_stopped
+
+
+@pytest.mark.parametrize(
+    ("earlier", "blocks", "loads"),
+    [
+        (lambda queue: queue.hit(), 50, True),
+        (lambda queue: queue.hit(), 51, False),
+        (lambda queue: queue.loads(HitState(None), 16, 1, 0.01, "a disk"), 1, False),
+        (lambda queue: queue.waits_for_lookup(HitState(None), 0.0), 1, False),
+        (lambda queue: queue.waits_for_other_load(HitState(None), 16, 1), 1, False),
+    ],
+)
+def test_a_hit_loads_without_a_place_only_into_spare_blocks_and_behind_loads_from_the_memory(earlier, blocks, loads):
+    queue = Queue()
+    queue.room = lambda: Room(1, 100, spare_blocks=50)
+    earlier(queue)
+    assert queue.may_load_without_place(blocks) == loads
 
 
 @pytest.mark.parametrize(
@@ -96,7 +113,7 @@ def test_a_waiting_prefill_keeps_its_place_and_its_blocks(room, loads_ahead, sto
     queue.room, queue.loads_ahead = lambda: room, loads_ahead
     queue.hit()
     assert queue.holds_back(queue.prefill, LONG, 90)
-    assert (queue.has_no_place(queue.later) or queue.holds_back(queue.later, 1, 10)) == stops
+    assert (queue.is_stopped or queue.has_no_place(queue.later) or queue.holds_back(queue.later, 1, 10)) == stops
 
 
 @pytest.mark.parametrize(
