@@ -8,6 +8,7 @@ import pytest
 from bench import commits
 from tests.differential import search
 from tests.differential.engine import running_store
+from tests.differential.workloads import WARM, Ask, Setup, Workload
 from tests.support.programs import missing
 from tests.support.releases import since
 
@@ -29,6 +30,14 @@ def store():
 def test_kvledger_does_no_worse(store, seed):
     losses = [loss for comparison in search.compare(*search.draw(seed), store) for loss in comparison.losses()]
     assert [loss for loss in losses if not loss.is_inherent] == [], f"./dev compare --seed {seed} --count 1 --show"
+
+
+def test_short_prompts_overtake_a_load_with_both_connectors(store):
+    """These are the figures of docs/reference/comparison.md."""
+    decoding, hit, short = Ask(0.0, 0, 0, 20, 40), Ask(0.1, 1, 128, 8, 1), Ask(0.1, 0, 0, 1500, 1)
+    (one,) = search.compare(Setup(), [Workload((decoding, hit, *[short] * 16), WARM)], store)
+    first_tokens_s = [outcome.requests[1].first_token_s for outcome in (one.plain[0], one.in_tree, one.ours)]
+    assert first_tokens_s == pytest.approx([0.86, 1.70, 1.70], abs=0.01)
 
 
 @pytest.mark.deep
