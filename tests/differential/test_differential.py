@@ -16,8 +16,8 @@ pytestmark = since(36)
 RELEASE_0_7 = "1175ceb7"
 FAULTS_OF_0_7 = {11: ("own cache", "call"), 12: ("saved tokens", "hit tokens"), 14: ("first token",)}
 """By seed: the rules that 0.7.0 breaks."""
-SEEDS = (*FAULTS_OF_0_7, 6, 9, 16)
-"""The further seeds have a sliding window, priorities, and recurrent state."""
+SEEDS = (*FAULTS_OF_0_7, 6, 9, 16, 821103751)
+"""The further seeds have a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
 
 
 @pytest.fixture(scope="module")

@@ -149,11 +149,10 @@ class Blocks:
         if block_ids:
             self.pool.free_blocks([self.pool.blocks[b] for b in block_ids])
 
-    def free_again(self, lists: Sequence[Sequence[Any]]) -> None:
-        """Move the free, cached blocks among these to the end of vLLM's free queue, in the order in which vLLM frees them."""
-        cached = [b for blocks in lists for b in reversed(blocks) if b.ref_cnt == 0 and b.block_hash is not None]
-        self.pool.touch(cached)
-        self.pool.free_blocks(cached)
+    def free_again(self, blocks: Sequence[Any]) -> None:
+        """Move these free blocks to the end of vLLM's free queue."""
+        self.pool.touch(blocks)
+        self.pool.free_blocks(blocks)
 
     def changed(self, job_id: int) -> bool:
         """Whether a block of the job has lost the content that it had when it was pinned. Ask once, before the release."""

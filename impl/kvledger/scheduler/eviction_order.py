@@ -4,7 +4,9 @@ vLLM frees a request's last blocks first, so that a prompt's beginning is evicte
 the request ends or is preempted meanwhile, these blocks become free last, and would outlive the beginning that a hit needs.
 """
 
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from kvledger.protocol import Job, Released
@@ -13,19 +15,51 @@ from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.request_state import Admission
 
 
+@dataclass(slots=True)
+class _Pins:
+    lists: Sequence[Sequence[Any]]
+    """vLLM's own lists of an admission's blocks. They outlive the admission."""
+    jobs: int = 0
+
+
 class EvictionOrder:
     def __init__(self, blocks: Blocks, admissions: Admissions) -> None:
         self._blocks = blocks
         self._admissions = admissions
-        self._pinning: dict[int, tuple[Admission, Sequence[Sequence[Any]]]] = {}
-        """By store job: its admission, and vLLM's own lists of that admission's blocks. The lists outlive the admission."""
+        self._owners: dict[int, Admission] = {}
+        """By store job that has pins."""
+        self._pins: dict[Admission, _Pins] = {}
 
     def pinned(self, job: Job, admission: Admission) -> None:
-        self._pinning[job.job_id] = admission, self._blocks.lists_of(admission.request_id)
+        self._owners[job.job_id] = admission
+        if admission not in self._pins:
+            self._pins[admission] = _Pins(self._blocks.lists_of(admission.request_id))
+        self._pins[admission].jobs += 1
 
-    def released(self, released: Sequence[Released]) -> None:
-        """The pool has got these blocks back. All free blocks of an admission that has ended join the free queue again."""
-        owners = dict(self._pinning.pop(one.job_id) for one in released if one.job_id in self._pinning)
-        for admission, lists in owners.items():
+    def beginning(self, admission: Admission) -> int:
+        """How many cached blocks become free before the pinned blocks, if the request ends now."""
+        pins = self._pins.get(admission)
+        return 0 if pins is None else len(_cached(pins.lists, references=1))
+
+    def released(self, released: Sequence[Released]) -> dict[Admission, int]:
+        """The pool has got these blocks back. All free blocks of an admission that has ended join the free queue again.
+
+        Returns the `beginning` of each such admission, which is 0 once its last pin has ended.
+        """
+        owners = Counter(self._owners.pop(one.job_id) for one in released if one.job_id in self._owners)
+        beginnings = {}
+        for admission, jobs in owners.items():
+            pins = self._pins[admission]
+            pins.jobs -= jobs
+            if not pins.jobs:
+                del self._pins[admission]
             if self._admissions.get(admission.request_id) is not admission:
-                self._blocks.free_again(lists)
+                free = _cached(pins.lists, references=0)
+                self._blocks.free_again(free)
+                beginnings[admission] = len(free) if pins.jobs else 0
+        return beginnings
+
+
+def _cached(lists: Sequence[Sequence[Any]], *, references: int) -> list[Any]:
+    """The cached blocks with so many references, in the order in which vLLM frees them."""
+    return [b for blocks in lists for b in reversed(blocks) if b.ref_cnt == references and b.block_hash is not None]

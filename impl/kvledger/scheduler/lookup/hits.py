@@ -198,7 +198,7 @@ class Hits:
         """
         overtaking = self.overtaking
         new_tokens = state.request.num_tokens - num_computed_tokens
-        blocks = self._blocks_for(new_tokens)
+        blocks = self._blocks_for(state.request)
         has_place = not overtaking.has_no_place(state)
         if overtaking.is_stopped or not (has_place or overtaking.may_load_without_place(blocks)):
             return self._stop()
@@ -216,8 +216,9 @@ class Hits:
         self.overtaking.is_stopped = True
         return STOP
 
-    def _blocks_for(self, tokens: int) -> int:
-        return min(self._plan.begun(tokens), self._plan.max_blocks_per_request)
+    def _blocks_for(self, request: "Request") -> int:
+        """The most free blocks that the request takes. The blocks of its hit in vLLM's own cache may be free, too."""
+        return min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
 
     def _offer(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         if self._asked is None:
@@ -236,7 +237,7 @@ class Hits:
             return Offer(0, Reason.WITHIN_BLOCK)
         if local < self._plan.hit(most) and self._in_flight.holds_back(state, names[local], self._clock()):
             new_tokens = request.num_tokens - num_computed_tokens
-            self.overtaking.waits_for_other_load(state, new_tokens, self._blocks_for(new_tokens))
+            self.overtaking.waits_for_other_load(state, new_tokens, self._blocks_for(request))
             return LATER
         if not self._may_load(accepted):
             return Offer(0, Reason.TOO_MANY_LOADS)
