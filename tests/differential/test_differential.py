@@ -12,7 +12,10 @@ from tests.differential.workloads import WARM, Ask, Setup, Workload
 from tests.support.programs import missing
 from tests.support.releases import since
 
-pytestmark = since(36)
+pytestmark = [
+    since(36),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning"),  # in-tree threads end by SystemExit
+]
 RELEASE_0_7 = "1175ceb7"
 FAULTS_OF_0_7 = {11: ("own cache", "call"), 12: ("saved tokens", "hit tokens"), 14: ("first token",)}
 """By seed: the rules that 0.7.0 breaks."""
