@@ -55,12 +55,12 @@ def train(order, _):
     ask("after that update", prompt)
     ask("after that update, again", prompt)
 
-    # NeMo-RL resets right after the last answer, and ignores the result. An open save makes vLLM refuse that reset.
+    # NeMo-RL resets right after the last answer, and ignores the result. A save that hangs makes vLLM refuse that reset.
     prompt = run.prompt()
     one_token = SamplingParams(max_tokens=1, detokenize=False)
-    with mock.patch.multiple(RankLedger, take_reports=list, take_copied=list):  # the rank reports only in a later step
+    with mock.patch.multiple(RankLedger, take_reports=list, take_copied=list):  # the rank reports only after the reset
         llm.generate({"prompt_token_ids": prompt[: 2 * BLOCK]}, one_token, use_tqdm=False)
-    assert llm.reset_prefix_cache() == (scheduler.connector is None)
+        assert llm.reset_prefix_cache() == (scheduler.connector is None)
     wait_until(lambda: not step().has_requests())
     llm.collective_rpc("receive", args=(run.weights(),))
     ask("after a refused reset", prompt, resets=False)
