@@ -12,10 +12,8 @@ from tests.differential.workloads import WARM, Ask, Setup, Workload
 from tests.support.programs import missing
 from tests.support.releases import since
 
-pytestmark = [
-    since(36),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning"),  # in-tree threads end by SystemExit
-]
+# The in-tree connector's threads end by SystemExit.
+pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 RELEASE_0_7 = "1175ceb7"
 FAULTS_OF_0_7 = {11: ("own cache", "call"), 12: ("saved tokens", "hit tokens"), 14: ("first token",)}
 """By seed: the rules that 0.7.0 breaks."""
