@@ -83,3 +83,13 @@ def test_kvledger_itself_uses_no_old_name():
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.ImportFrom):
                 assert not old & {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}, path
+
+
+def test_a_recorder_is_still_made_from_settings_and_a_plan_alone(tmp_path):
+    from kvledger.scheduler.build import make_recorder
+    from kvledger.settings.config import Settings
+    from tests.support.plans import make_plan
+
+    recorder = make_recorder(Settings(trace_dir=str(tmp_path)), make_plan())
+    recorder.close()
+    assert len(list(tmp_path.iterdir())) == 1

@@ -253,7 +253,7 @@ def make_lookups(
     )
 
 
-def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceRecorder | None:
+def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None) -> TraceRecorder | None:
     """The recorder that `trace_dir` asks for, if any."""
     if settings.trace_dir is None:
         return None
@@ -262,7 +262,7 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceReco
         ranks=plan.num_ranks,
         blocks=plan.num_blocks,
         block_size=plan.order.tokens,
-        max_pinned=budget,
+        max_pinned=pin_budget(settings, plan) if budget is None else budget,
         max_attempts=settings.max_store_attempts,
     )
 
