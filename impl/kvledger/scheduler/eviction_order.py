@@ -5,8 +5,9 @@ the request ends or is preempted meanwhile, these blocks become free last, and w
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import dropwhile
 from typing import Any
 
 from kvledger.protocol import Job, Released
@@ -20,6 +21,9 @@ class _Pins:
     lists: Sequence[Sequence[Any]]
     """vLLM's own lists of an admission's blocks. They outlive the admission."""
     jobs: int = 0
+
+    def in_order_of_eviction(self) -> list[Any]:
+        return [block for blocks in self.lists for block in reversed(blocks) if not block.is_null]
 
 
 class EvictionOrder:
@@ -37,9 +41,9 @@ class EvictionOrder:
         self._pins[admission].jobs += 1
 
     def beginning(self, admission: Admission) -> int:
-        """How many cached blocks become free before the pinned blocks, if the request ends now."""
+        """How many blocks vLLM would evict too early, if the request ended now."""
         pins = self._pins.get(admission)
-        return 0 if pins is None else len(_cached(pins.lists, references=1))
+        return 0 if pins is None else _count_before_pins(pins.in_order_of_eviction(), references=1)
 
     def released(self, released: Sequence[Released]) -> dict[Admission, int]:
         """The pool has got these blocks back. All free blocks of an admission that has ended join the free queue again.
@@ -54,12 +58,17 @@ class EvictionOrder:
             if not pins.jobs:
                 del self._pins[admission]
             if self._admissions.get(admission.request_id) is not admission:
-                free = _cached(pins.lists, references=0)
-                self._blocks.free_again(free)
-                beginnings[admission] = len(free) if pins.jobs else 0
+                blocks = pins.in_order_of_eviction()
+                self._blocks.free_again(_cached(blocks, references=0))
+                beginnings[admission] = _count_before_pins(blocks, references=0) if pins.jobs else 0
         return beginnings
 
 
-def _cached(lists: Sequence[Sequence[Any]], *, references: int) -> list[Any]:
-    """The cached blocks with so many references, in the order in which vLLM frees them."""
-    return [b for blocks in lists for b in reversed(blocks) if b.ref_cnt == references and b.block_hash is not None]
+def _count_before_pins(blocks: Iterable[Any], *, references: int) -> int:
+    """A block without a pin has `references` references. Blocks after the last pin, such as an answer's, may go first."""
+    from_last_pin = dropwhile(lambda block: block.ref_cnt <= references, blocks)
+    return len(_cached(from_last_pin, references=references))
+
+
+def _cached(blocks: Iterable[Any], *, references: int) -> list[Any]:
+    return [block for block in blocks if block.ref_cnt == references and block.block_hash is not None]
