@@ -30,7 +30,7 @@ from kvledger.protocol import Ledger, PinTable
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.settings.config import Settings
+from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import compat, reach
@@ -201,7 +201,9 @@ def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> in
     """
     if settings.max_pinned_blocks is not None:
         return min(settings.max_pinned_blocks, plan.num_blocks)
-    share = max(int(plan.num_blocks * settings.max_pinned_fraction), plan.begun(usual_tokens))
+    share = int(plan.num_blocks * settings.max_pinned_fraction)
+    if settings.max_pinned_fraction >= DEFAULT_PINNED_FRACTION:  # whoever lowers it prefers free blocks to saves
+        share = max(share, plan.begun(usual_tokens))
     longest = plan.max_blocks_per_request
     if not settings.is_direct:
         return min(max(share, longest), plan.num_blocks - 1)

@@ -39,6 +39,7 @@ _MIB = 1024**2
 _GIB = 1024**3
 FIRST_AUTO_SIZE = _GIB
 """The local store starts before the engine knows its cache, and cannot shrink. `auto` never wants less than this."""
+DEFAULT_PINNED_FRACTION = 0.5
 _STAGED_BLOCKS = 8
 """Four for saves and four for loads: one block is copied while another moves, also beside a transfer that hangs."""
 
@@ -327,11 +328,11 @@ class Settings:
         "up to 30 s.",
     )
     max_pinned_fraction: float = _setting(
-        0.5,
+        DEFAULT_PINNED_FRACTION,
         config_values.number(at_most=1),
         "The fraction of vLLM's KV blocks that unfinished saves may hold. The engine [adjusts this "
-        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length, and the saves of a "
-        "few steps. Lower it if saves cause preemptions.",
+        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length. The default also "
+        "covers the saves of a few steps. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
