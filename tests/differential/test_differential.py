@@ -53,3 +53,10 @@ def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
     )
     assert [rule for rule in FAULTS_OF_0_7[seed] if f"FINDING, {rule}:" not in done.stdout] == [], done.stderr[-2000:]
     assert done.returncode == 1
+
+
+def test_many_later_hits_do_not_pass_a_request_that_waits_for_a_shared_load(store):
+    """vLLM serves requests with blocks first, so each hit that begins to load would also compute before that request."""
+    asks = tuple(Ask(0.0, document, 2048, 1024, 1) for document in [1, *range(1, 40)])
+    (comparison,) = search.compare(Setup(cache_tokens=262_144), [Workload(asks, WARM)], store)
+    assert not comparison.losses()

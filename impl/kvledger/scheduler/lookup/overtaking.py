@@ -62,7 +62,7 @@ class Overtaking:
         self._behind_loads: dict[HitState, int] = {}
         """With the blocks that each request needs."""
         self._held: HitState | None = None
-        """The long prefill that waits for a hit."""
+        """The first request that waits for another request's load. Only a few tokens may pass it."""
         self.is_stopped = False
         """Whether no further request may begin."""
 
@@ -98,10 +98,16 @@ class Overtaking:
             self._behind_lookups.add(state)
 
     def waits_for_other_load(self, state: HitState, tokens: int, blocks: int) -> None:
-        """Later requests may pass this request, but must leave it a place, and `blocks` blocks for its `tokens` tokens."""
+        """Later requests may pass this request, but must leave it a place, and `blocks` blocks for its `tokens` tokens.
+
+        Each hit that passes also computes first, because vLLM prefers requests that have blocks.
+        """
         since = state.yields_since = state.yields_since or self._now()
-        if self._limit_s and not self._is_over(Moment(since.seconds + self._compute_s(tokens), since.step)):
-            self._behind_loads[state] = blocks
+        if not self._limit_s or self._is_over(Moment(since.seconds + self._compute_s(tokens), since.step)):
+            return
+        self._behind_loads[state] = blocks
+        if self._held is None and not self._is_over(since):
+            self._held = state
 
     def keep_beginning(self, admission: object, blocks: int) -> None:
         """These free blocks lie before the pinned blocks of an ended admission. vLLM shall evict the pinned blocks first."""
@@ -157,7 +163,7 @@ class Overtaking:
         return True
 
     def _passes(self, held: HitState, tokens_to_compute: int) -> bool:
-        """Later requests may use the wait of a prefill, as long as all of them together are short."""
+        """Later requests may use the wait, as long as all of them together are short."""
         if self._is_long(held.passed_by + tokens_to_compute):
             return False
         held.passed_by += tokens_to_compute

@@ -184,6 +184,16 @@ def test_a_request_passes_those_behind_a_load_if_it_leaves_them_their_blocks(blo
     assert queue.holds_back(queue.later, 1, blocks) == stops
 
 
+def test_only_a_few_tokens_pass_a_request_behind_a_load_until_the_limit():
+    queue, waiting = Queue(), HitState(None)
+    stops = []
+    for _ in range(7):
+        queue.waits_for_other_load(waiting, LONG, 1)
+        stops.append(queue.holds_back(queue.later, 1500))
+        queue.step(1 / 16)
+    assert stops == [False] * 2 + [True] * 3 + [False] * 2
+
+
 @pytest.mark.parametrize(
     "end",
     [lambda queue: queue.keep_beginning("a", 0), lambda queue: [queue.step(0.125) for _ in range(4)]],
