@@ -39,7 +39,7 @@ SAVE_TESTS = ("staged_save", "sealers", "tier_copies")
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
     "staged": ("staged_save", "sealed_transfers"),
-    "other_writers": ("mixtures",),
+    "other_writers": ("mixtures", "calls_of_a_miss"),
     "hits": ("mixtures",),
     **dict.fromkeys(LOAD_STEPS, LOAD_TESTS + SAVE_TESTS),
 }

@@ -26,6 +26,7 @@ from kvledger.protocol import Kind, Report, Result, Settled
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
+from kvledger.scheduler.lookup.overtaking import Room
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
@@ -50,7 +51,13 @@ class Engine:
     """Two requests `a` and `b` with the same six hashes. `forgotten` has the names, the time and the missing names."""
 
     def __init__(
-        self, plan: GroupPlan | None = None, *, asks: bool = True, folder: Folder | None = None, **settings: Any
+        self,
+        plan: GroupPlan | None = None,
+        *,
+        asks: bool = True,
+        folder: Folder | None = None,
+        shares_loads: bool = True,
+        **settings: Any,
     ) -> None:
         self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
         self.meter.on = True
@@ -73,6 +80,7 @@ class Engine:
             forget=lambda *told: self.forgotten.append(told),
             form=Form(),
             token_s=lambda: 0.01,
+            **({} if shares_loads else {"shares_loads": False}),
         )
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
@@ -776,6 +784,58 @@ class TestALongPrefill:
         e.accept(request, 0)
         assert e.match(request) == LATER
         assert e.state(request).yields_since.step == 1
+
+
+class TestTheQueue:
+    """`a` loads. The other requests come after it."""
+
+    @pytest.fixture
+    def loading(self, make):
+        def make_loading(room=None, **settings):
+            e = make(**settings)
+            e.hits.overtaking.room = lambda: room or Room()
+            e.state(e.b).order = (0, 0.5)
+            e.begin_load()
+            return e
+
+        return make_loading
+
+    @staticmethod
+    def stops(e, request):
+        return e.hits.match(e.state(request), 0, 0).stops_queue
+
+    @pytest.mark.parametrize(("tokens", "stops"), [(16, False), (17, True)])
+    def test_stops_at_a_request_that_needs_the_blocks_of_a_waiting_request(self, loading, tokens, stops):
+        e = loading(Room(blocks=10))
+        assert e.match(e.b) == LATER
+        assert self.stops(e, long_prefill(e, tokens)) == stops
+
+    def test_keeps_a_place_for_the_time_of_the_tokens_that_vllm_lacks(self, loading):
+        e = loading()
+        waits = spy(e.hits.overtaking, "waits_for_other_load")
+        assert e.match(e.b, 8) == LATER
+        waits.assert_called_once_with(e.state(e.b), 16, 6)
+
+    @pytest.mark.parametrize(("spare_blocks", "answer"), [(6, HIT), (5, LATER)])
+    def test_lets_a_hit_without_a_place_load_into_spare_blocks(self, loading, spare_blocks, answer):
+        e = loading(Room(places=1, spare_blocks=spare_blocks), shares_loads=False)
+        assert e.match(e.b) == answer
+
+    def test_stays_stopped_until_the_next_step(self, loading):
+        e = loading(Room(places=1, spare_blocks=6), shares_loads=False)
+        assert [self.stops(e, long_prefill(e, 4)), self.stops(e, e.b)] == [True, True]
+        e.hits.new_step()
+        assert e.match(e.b) == HIT
+
+    def test_lets_as_many_tokens_pass_a_prefill_after_its_preemption(self, loading):
+        """A request that another engine computes has no such tokens."""
+        e = loading()
+        held, remote = long_prefill(e), long_prefill(e)
+        remote.kv_transfer_params = {"do_remote_prefill": True}
+        for _ in range(2):
+            queue = [held, long_prefill(e, 19), remote, long_prefill(e, 1)]
+            assert [self.stops(e, request) for request in queue] == [False, False, False, True]
+            e.accept(held, 0)
 
 
 @pytest.mark.parametrize("in_folder", [(), (4,)], ids=["memory", "disk"])

@@ -87,3 +87,7 @@ def test_a_failed_answer_becomes_a_miss_only_if_a_save_can_reach_the_tier(tmp_pa
     query.on_answer([[1, -900, 0, -900]])
     query.add(Database(tmp_path / "tier", is_writable=is_writable), [1])
     assert query.found == found
+
+
+def test_a_whole_hit_asks_no_other_writer():
+    assert find(stored(0, 1, 2, 3))[1] == []
