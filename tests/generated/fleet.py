@@ -422,6 +422,8 @@ class Fleet:
             return engine in self._may_refuse
         if fault in ALONE:
             return account.may_be_alone or not self._setup.uses_store(engine)  # such an engine reads no weights
+        if fault == "keep refused":
+            return not self._setup.looks_up(engine)
         if fault == "reset refused":
             return account.has_refused_reset
         return self._incidents.has_store_failed and not fault.startswith(("bug in", "lookup thread"))
