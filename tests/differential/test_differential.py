@@ -8,7 +8,7 @@ import pytest
 from bench import commits
 from tests.differential import search
 from tests.differential.engine import running_store
-from tests.differential.workloads import WARM, Ask, Setup, Workload
+from tests.differential.workloads import FORGETFUL, WARM, Ask, Setup, Workload
 from tests.support.programs import missing
 from tests.support.releases import since
 
@@ -60,3 +60,13 @@ def test_many_later_hits_do_not_pass_a_request_that_waits_for_a_shared_load(stor
     asks = tuple(Ask(0.0, document, 2048, 1024, 1) for document in [1, *range(1, 40)])
     (comparison,) = search.compare(Setup(cache_tokens=262_144), [Workload(asks, WARM)], store)
     assert not comparison.losses()
+
+
+def test_requests_that_swap_places_in_the_order_of_eviction_hit_as_much_together(store):
+    """Document 1 ends while document 2 is still pinned. A long prompt evicts a part of one, and then either returns."""
+    before = Ask(0.0, 1, 8000, 8, 3), Ask(0.0, 2, 8000, 8, 1), Ask(3.0, 3, 14_000, 8, 1)
+    workloads = [Workload((*before, Ask(6.0, document, 8000, 8, 1)), FORGETFUL) for document in (1, 2)]
+    comparisons = search.compare(Setup(cache_tokens=24_576), workloads, store)
+    ours = [one.ours.requests[-1].own_hit for one in comparisons]
+    plain = [one.plain[0].requests[-1].own_hit for one in comparisons]
+    assert sorted(ours) == sorted(plain)
