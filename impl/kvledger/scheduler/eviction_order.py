@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import dropwhile
 from typing import Any
 
-from kvledger.protocol import Job, Released
+from kvledger.protocol import NO_BLOCK, Job, Released
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.request_state import Admission
@@ -23,7 +23,7 @@ class _Pins:
     jobs: int = 0
 
     def in_order_of_eviction(self) -> list[Any]:
-        return [block for blocks in self.lists for block in reversed(blocks) if not block.is_null]
+        return [block for blocks in self.lists for block in reversed(blocks) if block.block_id != NO_BLOCK]
 
 
 class EvictionOrder:
