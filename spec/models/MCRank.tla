@@ -31,23 +31,29 @@ Next ==
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* The rank is rank 0.  Job j belongs to request j, and request 0 gets the blocks that are reused. *)
-Held(j) == IF life[j] = "collected" THEN {} ELSE blocks[j]
+(* The rank is rank 0.  Job j belongs to request j, and request 0 gets the blocks that are reused.
+   The threads get a store only after its verdict.  So a new store is scheduled and held already, and Submit is its verdict. *)
+HeldStores == {j \in Stores : life[j] = "new"}
+Promised == UNION {Planned(j) : j \in HeldStores}
+InUse(j) == IF j \in HeldStores THEN Planned(j) ELSE IF life[j] = "collected" THEN {} ELSE blocks[j]
 Objects(B) == {<<b, b>> : b \in B}
 Stored == UNION {blocks[j] : j \in Stores}
 Reused == {b \in Stored : mem[b] = Junk}
 Loaded == UNION {blocks[j] \cap proven : j \in {j \in Loads : life[j] = "collected"}}
-Own == [r \in Jobs \cup {0} |-> IF r = 0 THEN Reused ELSE Held(r)]
+Marked == Promised \cup (Stored \ Reused) \cup Loaded
+Own == [r \in Jobs \cup {0} |-> IF r = 0 THEN Reused ELSE InUse(r)]
 Over(j) == life[j] \in {"ended", "collected"}
 
 Ind == INSTANCE MooncakeStoreInd WITH
   Reqs <- Jobs \cup {0}, JobIds <- Jobs, Ranks <- {0}, Bytes <- AnyBytes,
   own <- Own,
   ref <- [b \in Blocks |-> Cardinality({r \in DOMAIN Own : b \in Own[r]})
-                           + Cardinality({j \in Stores : b \in Held(j)})],
-  full <- Objects((Stored \ Reused) \cup Loaded),
-  reads <- [j \in Jobs |-> IF j \in Stores THEN Objects(Held(j)) ELSE {}],
-  fills <- [j \in Jobs |-> IF j \in Loads THEN Objects(Held(j)) ELSE {}],
+                           + Cardinality({j \in Stores : b \in InUse(j)})],
+  full <- Objects(Marked),
+  marked <- Marked, waits <- [b \in Blocks |-> IF b \in Promised THEN {1} ELSE {}], held <- HeldStores,
+  Steps <- {1}, lost <- {},
+  reads <- [j \in Jobs |-> IF j \in Stores THEN Objects(InUse(j)) ELSE {}],
+  fills <- [j \in Jobs |-> IF j \in Loads THEN Objects(InUse(j)) ELSE {}],
   bad <- [j \in Jobs |-> IF j \in Loads /\ Over(j) THEN blocks[j] \ proven ELSE {}],
   life <- [k \in {0} |-> [j \in Jobs |->
             CASE life[j] = "running" -> "running" [] life[j] = "ended" -> "ready"
@@ -57,11 +63,12 @@ Ind == INSTANCE MooncakeStoreInd WITH
   fetch <- {<<0, c.slot, c.block>> : c \in {c \in Transfers : c.kind = "get"}}
            \cup {<<0, s, slot[s].block>> :
                    s \in {s \in Slots : slot[s].use # "free" /\ ~slot[s].checked /\ IsLoaded(s)}},
-  mem <- [k \in {0} |-> mem],
+  mem <- [k \in {0} |-> [b \in Blocks |-> IF b \in Promised THEN b ELSE mem[b]]],
   slot <- [k \in {0} |-> [s \in Slots |-> IF slot[s].checked THEN slot[s].bytes ELSE Junk]],
   poison <- {<<0, b>> : b \in poison},
   put <- {}, reserved <- {},                              \* no direct transfers
   due <- [k \in {0} |-> {}], busy <- [k \in {0} |-> {}]   \* no forward is in flight
 
-RefinesInd == Ind!ISpec
+(* The induction may begin in any state that meets its invariant. *)
+RefinesInd == Ind!IndInv /\ [][Ind!INext]_Ind!ivars
 =============================================================================

@@ -9,12 +9,10 @@ EXTENDS MCMutants
 
 ASSUME Depth <= 2        \* `After` looks at two forwards
 
-(* MooncakeStoreInd knows no broken promise.  So where core has faults, a block counts as computed only if it is confirmed, or
-   will be.  A store job with any other block counts as a job without blocks and pins: no step there lets it move bytes.  *)
-Trusted(b) ==
-  \/ CoreFaults = {} \/ mark[b] = Confirmed
-  \/ mark[b].st = "promised" /\ \A s \in 1..mark[b].step : pipe[s].fate = "good"
-Doomed(j) == job[j].kind = "store" /\ \E x \in job[j].items : ~Trusted(x.block)
+(* Marks.  A void promise is no mark.  Outputs arrive in order, so a promise waits for its own step and for all earlier ones.
+   MooncakeStoreInd lets steps share a name.  A step's slot changes while the step is in flight, so its fate serves as its name. *)
+Marked == {b \in Blocks : mark[b].st \in {"promised", "confirmed"}}
+WaitsFor(b) == IF mark[b].st = "promised" THEN {pipe[s].fate : s \in 1..mark[b].step} ELSE {}
 
 (* Jobs, as far as their blocks go: a staged store is through with them when they are copied. *)
 Life(k, j) ==
@@ -22,7 +20,7 @@ Life(k, j) ==
     [] rk[k][j].st \in {"none", "held", "refused", "queued"} -> "queued"
     [] rk[k][j].st \in {"running", "quar"} -> "running" [] OTHER -> "ready"
 Items(kind) ==
-  [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind /\ ~Doomed(j)
+  [j \in JobIds |-> IF (ReadBySome(j) \/ WasAbandoned(j)) /\ job[j].kind = kind
                     THEN {<<x.block, Key(j, x)>> : x \in job[j].items} ELSE {}]
 BadAt(j) == led[j].bad \cup UNION {rk[k][j].bad : k \in Ranks}
 Moves(T) == {<<t.rank, t.job, ItemOf(t).block, Key(t.job, ItemOf(t))>> : t \in T}
@@ -43,19 +41,20 @@ After(k) ==
    another token.  That block counts as computed with the bytes that it has (HeldAs).                                        *)
 Mapped == [
   own |-> [r \in Reqs |-> Range(tbl[r])],
-  ref |-> [b \in Blocks |-> ref[b] - Cardinality({j \in JobIds : b \in led[j].held /\ Doomed(j)})],
+  marked |-> Marked, waits |-> [b \in Blocks |-> WaitsFor(b)],
+  held |-> {j \in JobIds : job[j].kind = "store" /\ ReadBySome(j) /\ led[j].verdict # "confirmed"},
   reserved |-> Reserved,
   full |-> IF mute THEN {}          \* nobody vouches for what core has in its prefix cache
            ELSE UNION {{<<tbl[r][i], Right(HeldAs(tbl[r][i], rp[r][i]))>> :
-                         i \in {i \in 1..full[r] : tbl[r][i] # 0 /\ Trusted(tbl[r][i])}} : r \in Reqs}
-                \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash /\ Trusted(b)}},
+                         i \in {i \in 1..full[r] : tbl[r][i] # 0}} : r \in Reqs}
+                \cup {<<b, Right(cached[b])>> : b \in {b \in Blocks : cached[b] # NoHash}},
   reads |-> Items("store"), fills |-> Items("load"),
   bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x.block : x \in {x \in job[j].items : x.idx \in BadAt(j)}} ELSE {}],
   life |-> [k \in Ranks |-> [j \in JobIds |-> Life(k, j)]],
   put |-> Moves({t \in OfKind("store") : ~Copies(t.job)}), get |-> Moves(OfKind("load")),
   send |-> {<<t.rank, <<t.job, t.idx>>, Key(t.job, ItemOf(t))>> : t \in dma \ TouchesBlock},
-  due |-> [k \in Ranks |-> UNION {{x.block : x \in {x \in pipe[s].wr : mem[k][x.block] # Right(x.hash)}} : s \in Ahead(k)}],
-  busy |-> [k \in Ranks |-> UNION {{x.block : x \in pipe[s].wr \cup pipe[s].rd} : s \in Ahead(k)}],
+  due |-> [k \in Ranks |-> UNION {BlocksOf(pipe[s].wr) : s \in Ahead(k)}],
+  busy |-> [k \in Ranks |-> UNION {BlocksOf(pipe[s].wr \cup pipe[s].rd) : s \in Ahead(k)}],
   mem |-> [k \in Ranks |-> After(k)],
   slot |-> [k \in Ranks |-> [s \in JobIds \X Idx |-> IF InSlot(k, s[1], s[2]) THEN rk[k][s[1]].slot[s[2]] ELSE Junk]],
   poison |-> {o \in Ranks \X Keys : store[o[1]][o[2]] \notin {NoObj, o[2]}}]
@@ -67,11 +66,18 @@ WeightedMappedNext == (Next /\ ind' = Mapped') \/ \E w \in Weight : Healthy /\ i
 WeightedMappedSpec == Init /\ ind = Mapped /\ [][WeightedMappedNext]_<<vars, ind>>
 
 I == INSTANCE MooncakeStoreInd WITH
-  own <- ind.own, ref <- ind.ref, full <- ind.full, reads <- ind.reads, fills <- ind.fills, bad <- ind.bad, life <- ind.life,
+  own <- ind.own, full <- ind.full, reads <- ind.reads, fills <- ind.fills, bad <- ind.bad, life <- ind.life,
   put <- ind.put, get <- ind.get, send <- ind.send, due <- ind.due, busy <- ind.busy, mem <- ind.mem,
   slot <- ind.slot, poison <- ind.poison, reserved <- ind.reserved,
+  marked <- ind.marked, waits <- ind.waits, held <- ind.held,
+  Steps <- {"good", "fails"}, lost <- IF CoreFaults = {} THEN {} ELSE {"fails"},
   fetch <- {},                     \* loads fill their blocks directly here
   Slots <- JobIds \X Idx           \* each job has slots of its own
 
-RefinesInd == I!IInit /\ [][ind' = ind \/ I!INext]_ind        \* I!ISpec; most steps change nothing here, which is seen first
+(* This implies I!ISpec.  A new forward must be a Schedule with the very blocks that it writes and reads, so TLC need not search. *)
+IndStep ==
+  IF Room /\ pipe'[NextSlot].wr # {}
+  THEN LET step == pipe'[NextSlot] IN I!Schedule(step.req, step.fate, BlocksOf(step.wr), BlocksOf(step.rd))
+  ELSE I!INext
+RefinesInd == I!IInit /\ [][UNCHANGED <<ind, ref>> \/ IndStep]_<<ind, ref>>      \* most steps change nothing, which is seen first
 =============================================================================

@@ -7,13 +7,13 @@
 (* goes on writing into Kv.  So here the proof's block Kv is only the part *)
 (* before the prompt's end.  A reference on the real block holds that part.*)
 (*                                                                         *)
-(* Some steps of Tail are two steps of the proof.  The variables `own` and *)
-(* `life` add the second steps, and forbid no behaviour of Tail.           *)
+(* Some steps of Tail are several steps of the proof.  The variables `own` *)
+(* and `life` add these steps, and forbid no behaviour of Tail.            *)
 (***************************************************************************)
 EXTENDS MCTailMutants
 
 VARIABLES own,            \* the blocks of the request, and of whoever gets a block next
-          life            \* of the job on the rank, as in MooncakeStoreInd
+          life            \* of the job on the rank: "held" until its verdict, then as in MooncakeStoreInd
 
 Bit(p) == IF p THEN 1 ELSE 0
 CopyIsDue == computed <= End /\ End < scheduled
@@ -28,9 +28,10 @@ Step ==
      \/ \E b \in {Kv, Source} : life = "running" /\ Read(b) /\ UNCHANGED <<own, life>>
      \/ life = "ready" /\ Report /\ life' = "told" /\ UNCHANGED own
 Release == own' = Owned /\ UNCHANGED <<vars, life>>
+Verdict == life = "held" /\ MayRead /\ life' = "queued" /\ UNCHANGED <<vars, own>>
 Start == life = "queued" /\ MayRead /\ life' = "running" /\ UNCHANGED <<vars, own>>
 Stop == life = "running" /\ object.read = {Kv, Source} /\ life' = "ready" /\ UNCHANGED <<vars, own>>
-MappedSpec == Init /\ own = Owned /\ life = "queued" /\ [][Step \/ Release \/ Start \/ Stop]_<<vars, own, life>>
+MappedSpec == Init /\ own = Owned /\ life = "held" /\ [][Step \/ Release \/ Verdict \/ Start \/ Stop]_<<vars, own, life>>
 
 (* What each block holds once the scheduled steps have run.  End stands for the bytes that belong under the key. *)
 After(b) ==
@@ -49,7 +50,11 @@ I == INSTANCE MooncakeStoreInd WITH
   ref <- [b \in Blocks |-> Bit(b \in own.request) + Bit(b \in own.other) + Bit(job \in Held /\ b \in Pins)],
   full <- {<<b, End>> : b \in {b \in Blocks : IsComputed(b)}},
   reads <- <<IF job \in {"due", "told"} THEN {Kv, Source} \X {End} ELSE {}>>,
-  life <- << <<life>> >>,
+  Steps <- {1}, lost <- {},                                                      \* every step runs
+  marked <- {b \in Blocks : IsComputed(b)},
+  waits <- [b \in Blocks |-> IF life = "held" /\ IsComputed(b) THEN {1} ELSE {}],
+  held <- IF life = "held" /\ job # "none" THEN {1} ELSE {},
+  life <- << <<IF life = "held" THEN "queued" ELSE life>> >>,
   put <- IF life = "running" THEN {<<1, 1, b, End>> : b \in {Kv, Source} \ object.read} ELSE {},
   due <- <<{b \in Blocks : IsDue(b)}>>,
   mem <- <<[b \in Blocks |-> After(b)]>>,

@@ -80,7 +80,7 @@ def broken(everything: Module) -> Callable[[str], Broken]:
     def find(name: str) -> Broken:
         prover = Prover(version(everything, name), PROOF)
         part, goal = WRONG[name]["breaks"].split(": ")
-        return Broken(prover, next(p for p in prover.parts() if p.name == part), goal)
+        return Broken(prover, next(p for p in prover.parts() if p.name == part and p.kind != "meaning"), goal)
 
     return find
 
