@@ -197,7 +197,7 @@ def take_back(folder, master, _):
     # This engine steps only within `generate`, and the request's only step is its last step.
     last = {"prompt_token_ids": list(range(2000, 2065))}
     llm.generate(last, SamplingParams(max_tokens=1), use_tqdm=False)
-    assert not get_kv_transfer_group().rank_side._held
+    assert not get_kv_transfer_group().rank_side.view().held
     wait_until(lambda: not loop.step() and not scheduler.has_requests())
     assert llm.reset_prefix_cache()
     assert llm.generate(last, greedy, use_tqdm=False)[0].num_cached_tokens == 64

@@ -41,6 +41,7 @@ FURTHER_TESTS = {
     "staged": ("staged_save", "sealed_transfers"),
     "other_writers": ("mixtures", "calls_of_a_miss"),
     "hits": ("mixtures",),
+    "confirmed": ("no_local_cache",),
     **dict.fromkeys(LOAD_STEPS, LOAD_TESTS + SAVE_TESTS),
 }
 """Test files beside a module's own file that state its rules."""

@@ -3,6 +3,7 @@
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 from vllm.v1.outputs import KVConnectorOutput
 
 from conformance.refinement.gated import Deployment, Rank
@@ -53,3 +54,12 @@ def test_a_refused_store_is_reported_without_a_put(rank):
     step(rank, cancelled=(1,))
     assert puts(rank) == 0
     assert [report.result for report in rank.hand_in(KVConnectorOutput()).reports()] == [Result.DROPPED]
+
+
+def test_one_plan_confirms_a_store_and_refuses_another_and_the_shutdown_drops_a_third(rank):
+    step(rank, jobs=tuple(replace(STORE, job_id=job_id) for job_id in (1, 2, 3))).decide(passes=True)
+    step(rank, cancelled=(1,), confirmed=(3,))
+    side = rank.connector.rank_side
+    assert (puts(rank), side.view().over, side.view().held) == (1, {1}, {2})
+    rank.close()
+    assert side.view().over >= {1, 2}

@@ -65,7 +65,7 @@ class Recorder:
         self._gathered: defaultdict[int, list[int]] = defaultdict(list)
         self._copying: set[int] = set()
         for owner, name, wrapper in (
-            (RankLedger, "accept", self._accept),
+            (RankLedger, "_enqueue", self._enqueue),
             (RankLedger, "start", self._start),
             (RankLedger, "proceed", self._proceed),
             (RankLedger, "copied", self._copied),
@@ -101,7 +101,7 @@ class Recorder:
 
     # -- jobs, pieces and the guard ----------------------------------------------
 
-    def _accept(self, real, job):
+    def _enqueue(self, real, job):
         real(job)
         self.emit("Submit", job.job_id, set(job.block_ids))
 

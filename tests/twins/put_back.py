@@ -8,8 +8,10 @@ from kvledger import sides
 from kvledger.identity import ranks
 from kvledger.identity.changes import Changes
 from kvledger.protocol import NO_BLOCK
+from kvledger.protocol.grades import UNKNOWN_WEIGHTS, WeightGrades
+from kvledger.protocol.marks import Marks
 from kvledger.scheduler.answer_windows import AnswerWindows
-from kvledger.scheduler.confirmed import TAKEN_BACK, ConfirmedBlocks
+from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
@@ -134,12 +136,18 @@ def never_equal():
 
 def old_blocks():
     """Blocks of old weights are saved under the new keys."""
-    return mock.patch.object(ConfirmedBlocks, "outdate")
+    return mock.patch.object(WeightGrades, "outdate")
 
 
 def on_old_blocks():
     """Blocks that were computed on top of old blocks count as new."""
-    return mock.patch.object(ConfirmedBlocks, "_inherit_weights")
+    lower = Marks.lower
+
+    def ignore_weights(self, writer, grade):
+        if grade <= UNKNOWN_WEIGHTS:
+            lower(self, writer, grade)
+
+    return mock.patch.object(Marks, "lower", ignore_weights)
 
 
 def old_pictures():
@@ -154,7 +162,7 @@ def old_sibling():
 
 def old_adapter():
     """The blocks of a replaced adapter are saved under the new adapter's name."""
-    return mock.patch.object(ConfirmedBlocks, "outdate_adapters")
+    return mock.patch.object(WeightGrades, "outdate_adapters")
 
 
 def no_look_before_step():
@@ -191,24 +199,12 @@ def saved_nan():
 
 def taken_back_step():
     """A block counts as computed although vLLM has preempted its request before the step."""
-    refuse = ConfirmedBlocks._refuse
-
-    def trust_plan(self, mark, fault):
-        if fault != TAKEN_BACK:
-            refuse(self, mark, fault)
-
-    return mock.patch.object(ConfirmedBlocks, "_refuse", trust_plan)
+    return mock.patch.object(Marks, "take_back")
 
 
 def failed_step():
     """The blocks of a step are saved although its output has never arrived."""
-
-    def trust_forward(self, step):
-        for job_id in step.saves:  # in 0.6.0, a fast save ended before vLLM evicted its blocks
-            self._blocks.stop_watching(job_id)
-        self._confirm(step)
-
-    return mock.patch.object(ConfirmedBlocks, "_fail", trust_forward)
+    return mock.patch.object(Marks, "fail_step", Marks.end_step)
 
 
 def only_cached_windows():

@@ -3,11 +3,12 @@
 What may live here: the rank-side actions of the model, under their names. No clock, no thread (the worker side calls
 under its own lock). Spec actions: `RankAccept`, `RankStart`, `RankCopied`, `RankFinish`, `RankQuarantine`,
 `RankAbandon`, `RankDrop`, `RankExpire`, `TakeReports`.
-Invariants: a job is reported once; a job that may still move bytes of KV blocks is not
-reported before its bound; nothing here is kept by request.
+Invariants: a held store starts only after its confirmation; a job is reported once; a job that may still move bytes of KV blocks
+is not reported before its bound; nothing here is kept by request.
 """
 
 from collections import OrderedDict
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import islice
 
@@ -50,6 +51,9 @@ class RankLedger:
         self._rank = rank
         self._stuck_after_s = stuck_after_s
         self._quarantine_s = quarantine_s
+        # Stores that no thread may see. They are not among `_jobs`, because waiting on this rank cannot end them.
+        self._held: dict[int, Job] = {}
+        self._refused: set[int] = set()
         self._jobs: dict[int, RankJob] = {}
         # Two views of `_jobs`, so that no step of one job looks at all jobs that wait.
         self._queued: dict[Kind, OrderedDict[int, RankJob]] = {kind: OrderedDict() for kind in Kind}  # by id
@@ -58,14 +62,35 @@ class RankLedger:
         self._copied: list[int] = []
         self._retired: OrderedDict[int, None] = OrderedDict()
 
-    def accept(self, job: Job) -> None:
-        """`RankAccept`: the job joins the FIFO.
+    def accept(self, job: Job, *, holds_stores: bool = False) -> None:
+        """`RankAccept`: the job joins the FIFO. With `holds_stores`, a store first waits for its verdict (`Taken`).
 
         Raises:
             ProtocolError: this rank has seen the job before.
         """
-        if job.job_id in self._jobs or job.job_id in self._retired:
-            raise ProtocolError("job told twice", job_id=job.job_id, rank=self._rank, action="RankAccept")
+        job_id = job.job_id
+        if job_id in self._held or job_id in self._refused or job_id in self._jobs or job_id in self._retired:
+            raise ProtocolError("job told twice", job_id=job_id, rank=self._rank, action="RankAccept")
+        if holds_stores and job.kind is Kind.STORE:
+            self._held[job_id] = job
+        else:
+            self._enqueue(job)
+
+    def apply_verdicts(self, confirmed: Iterable[int], refused: Iterable[int]) -> list[Job]:
+        """`Judged` of `RankAccept`: the confirmed stores join the FIFO. Returns the refused stores, for `drop`.
+
+        Ids of jobs that are not held are ignored, because a plan may repeat a verdict.
+        """
+        to_drop = self._take_held(refused)
+        self._refused.update(job.job_id for job in to_drop)
+        for job in self._take_held(confirmed):
+            self._enqueue(job)
+        return to_drop
+
+    def _take_held(self, job_ids: Iterable[int]) -> list[Job]:
+        return [self._held.pop(job_id) for job_id in sorted(self._held.keys() & job_ids)]
+
+    def _enqueue(self, job: Job) -> None:
         queue = self._queued[job.kind]
         in_order = not queue or next(reversed(queue)) < job.job_id
         self._jobs[job.job_id] = queue[job.job_id] = RankJob(job)
@@ -157,7 +182,9 @@ class RankLedger:
         return True
 
     def drop(self, job: Job) -> None:
-        """`RankDrop`: the job is reported without having started (told but never submitted, cancelled, shutdown)."""
+        """`RankDrop`: the job is reported without having started (told but never submitted, refused, cancelled, shutdown)."""
+        self._held.pop(job.job_id, None)
+        self._refused.discard(job.job_id)
         if job.job_id not in self._jobs:
             self.accept(job)
         self._report(self._jobs[job.job_id], "RankDrop", Result.DROPPED, _all(job))
@@ -228,6 +255,8 @@ class RankLedger:
             over=frozenset(self._retired),
             ready=tuple(self._reports),
             copied=tuple(self._untold()),
+            held=frozenset(self._held),
+            refused=frozenset(self._refused),
         )
 
     def snapshot(self) -> RankSnapshot:

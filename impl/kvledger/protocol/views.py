@@ -5,7 +5,7 @@ predicates read them, and nothing else of a ledger's inside. Field names are the
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvledger.protocol.jobs import Copied, Job, Life, Report
 from kvledger.protocol.tracker import Load
@@ -59,6 +59,10 @@ class RankView:
     over: frozenset[int]
     ready: tuple[Report, ...]
     copied: tuple[Copied, ...]
+    held: frozenset[int] = frozenset()
+    """Stores that wait for their verdict."""
+    refused: frozenset[int] = frozenset()
+    """Refused stores that are not dropped yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,3 +76,5 @@ class SideView:
     """Admissions that are known."""
     saving: frozenset[str]
     """Requests that may have blocks left to store."""
+    mark: Mapping[int, str] = field(default_factory=dict)
+    """See `Marks.view`."""

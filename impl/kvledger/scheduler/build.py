@@ -149,7 +149,7 @@ def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: obj
         # The last step's saves need their verdict, and a request's end may add saves that go the same way.
         most_steps = 2 * (vllm_config.max_concurrent_batches + 1)
         empty_steps = EmptySteps(engine_core)
-        empty_steps.after_last_request(lambda: side.confirmed.owes_verdicts, most_steps)
+        empty_steps.after_last_request(lambda: side.confirmed.marks.owes_verdicts, most_steps)
         if vllm_config.parallel_config.data_parallel_size == 1:  # engines that share experts must step together
             empty_steps.before_resets(side.holds_blocks)
 

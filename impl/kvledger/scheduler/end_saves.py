@@ -121,7 +121,7 @@ class EndSaves:
         if not self.plan.mixes_drafts or source.piece.group.recurrent:
             return True
         is_own = admission.first_own is not None and self.plan.index_of(source.piece) >= admission.first_own
-        return is_own or self.confirmed.has_name(source.block_id, source.name)
+        return is_own or self.confirmed.marks.has_name(source.block_id, source.name)
 
     def has_piece(self, admission: Admission, piece: Piece, block_id: int) -> bool:
         """Whether vLLM means this block for that piece of the request. The block's mark later tells whether the bytes came.

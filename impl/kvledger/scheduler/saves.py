@@ -1,6 +1,6 @@
 """What to store: offers the blocks that each step shall compute to the ledger, and pins the jobs that the ledger emits.
 
-This follows vLLM's plans. Whether a job may start is decided later, by `confirmed.py`.
+This follows vLLM's plans. Whether a job may start is decided later, by `protocol/marks.py`.
 """
 
 import logging
@@ -290,7 +290,7 @@ class Saves:
         """Name the blocks in `table[first:last]` that the request itself has computed or loaded."""
         if admission.first_own is not None:
             first = max(first, admission.first_own)
-            self.confirmed.note_names(table[first:last], names[first:last])
+            self.confirmed.marks.note_names(table[first:last], names[first:last])
 
     def _without_other_drafts(
         self, table: Sequence[int], names: Sequence[bytes], first: int, last: int
@@ -299,7 +299,7 @@ class Saves:
         if last <= first:
             return table
         hit = zip(table[first:last], names[first:last], strict=True)
-        fitting = [block_id if self.confirmed.has_name(block_id, name) else NO_BLOCK for block_id, name in hit]
+        fitting = [block_id if self.confirmed.marks.has_name(block_id, name) else NO_BLOCK for block_id, name in hit]
         return [*table[:first], *fitting, *table[last:]]
 
     def check_release(self, released: Sequence[Released]) -> None:
@@ -317,14 +317,14 @@ class Saves:
 
         A rank copies its jobs in order, so no later job has ended yet.
         """
-        if self.confirmed.is_open(job_id):  # otherwise the rank has given the job up
+        if self.confirmed.marks.is_open(job_id):  # otherwise the rank has given the job up
             self._after_nan[job_id] = min(position, self._after_nan.get(job_id, position))
             self._after_nan |= dict.fromkeys(self.confirmed.found_nan(job_id, position), 0)
 
     def settle(self, settled: Settled) -> Sequence[bytes]:
         """A store job is over. Returns the names of its objects that must be removed."""
         job = settled.job
-        self.confirmed.settled(job)
+        self.confirmed.marks.settled(job)
         if settled.bad and settled.current and (admission := self.admissions.get(settled.request_id)):
             self.pending[admission] = None
         first = self._after_nan.pop(job.job_id, None)

@@ -443,7 +443,7 @@ class SchedulerSide(OldSchedulerCalls):
             holds_stores=self.hears_of_outputs,
             confirmed=tuple(verdicts.confirmed),
             prefetches=prefetches,
-            step=self.confirmed.last_step if self.early_loads.are_possible else 0,
+            step=self.confirmed.marks.last_step if self.early_loads.are_possible else 0,
             early_loads=early_loads,
             loads_at_bind=bool(loads) and self.early_loads.start_at_bind,
         )
@@ -509,7 +509,7 @@ class SchedulerSide(OldSchedulerCalls):
     def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
         """Nobody will tell of this step's output, so the step counts as computed. Returns the stores that may start."""
         self.confirmed.end_step(output)
-        refused = self.confirmed.take_verdicts().refused
+        refused = self.confirmed.marks.take_verdicts().refused
         self._drop([job for job in stores if job.job_id in refused])
         return [job for job in stores if job.job_id not in refused]
 
@@ -575,7 +575,7 @@ class SchedulerSide(OldSchedulerCalls):
     def _drop(self, stores: Sequence[Job]) -> None:
         """`RankDrop` in the name of every rank, for store jobs that no rank has heard of."""
         for job in stores:
-            self.confirmed.dropped(job)
+            self.blocks.stop_watching(job.job_id)
         ranks = tuple(range(self._plan.num_ranks))
         reports = [Report(job.job_id, ranks, Result.DROPPED, tuple(range(len(job.hashes)))) for job in stores]
         self.apply_reports(reports)
@@ -784,11 +784,11 @@ class SchedulerSide(OldSchedulerCalls):
             self._begin_epoch(epoch)
 
     def _outdate(self) -> None:
-        self.confirmed.outdate()
+        self.confirmed.marks.weights.outdate()
         self.old_media.outdate()
 
     def _outdate_adapters(self, paths: set[str]) -> None:
-        self.confirmed.outdate_adapters(paths)
+        self.confirmed.marks.weights.outdate_adapters(paths)
         self.old_media.outdate_adapters()
         self._hits.reset()  # the lookups have asked for the old names
 
@@ -805,7 +805,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     def view(self) -> SideView:
         saving = frozenset(admission.request_id for admission in self._saves.pending)
-        return SideView(self._ledger.view(), self._hits.waiting(), len(self._admissions), saving)
+        marks = self.confirmed.marks.view()
+        return SideView(self._ledger.view(), self._hits.waiting(), len(self._admissions), saving, marks)
 
     def snapshot(self) -> dict[str, Any]:
         never = sorted(kind.value for kind in self._never)

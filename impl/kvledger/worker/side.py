@@ -7,7 +7,7 @@ Hook → action: `bind` (jobs told; held stores start or are dropped), `start_lo
 import logging
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import takewhile
 from typing import Any
@@ -180,8 +180,6 @@ class RankSide:
         self._unreported: set[int] = set()
         """The ids of all jobs from `bind` until `collect` has handed out their reports."""
         self._holds_stores = False
-        self._held: dict[int, Job] = {}
-        """Stores that wait for the scheduler side's verdict. It comes with the first plan after their step's output."""
         self._forward = True
         self._loads = OrderedDict[int, tuple[Job, float]]()
         """Loads that vLLM waits for, and when each is given up at the earliest; the earliest first."""
@@ -350,7 +348,7 @@ class RankSide:
 
     def unregister(self) -> None:
         """The KV cache's memory goes away (vLLM hook `unregister_kv_caches`). vLLM has waited for the running jobs."""
-        self._drop(self._take_held(self._held), "not confirmed")
+        self._drop(self._ledger.apply_verdicts(confirmed=(), refused=self._unreported), "not confirmed")
         if self._threads is not None:
             self._threads.unregister_blocks()
 
@@ -386,7 +384,7 @@ class RankSide:
             self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
         self._forward = plan.forward
         self._holds_stores = plan.holds_stores
-        if self._held:
+        if plan.confirmed or plan.cancelled:
             self._apply_verdicts(plan)
         if plan.jobs or plan.step:
             self._tell(plan)
@@ -412,13 +410,10 @@ class RankSide:
             self._locations.open(job)
 
     def _apply_verdicts(self, plan: StepPlan) -> None:
-        self._drop(self._take_held(plan.cancelled), "not confirmed")
-        if confirmed := self._take_held(plan.confirmed):
+        self._drop(self._ledger.apply_verdicts(plan.confirmed, plan.cancelled), "not confirmed")
+        if plan.confirmed:
             self.meter.note_work()
-            self._queue(confirmed, Kind.STORE)
-
-    def _take_held(self, job_ids: Iterable[int]) -> list[Job]:
-        return [self._held.pop(job_id) for job_id in sorted(self._held.keys() & job_ids)]
+            self._drop_if_down(Kind.STORE)
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads, unless `bind` has started them (vLLM hook `start_load_kv`)."""
@@ -467,14 +462,7 @@ class RankSide:
             return
         for job in jobs:
             self._fences[job.job_id] = fence if fence is not None else self._load_fences.of(job)
-        if kind is Kind.STORE and self._holds_stores:
-            self._held.update({job.job_id: job for job in jobs})
-        else:
-            self._queue(jobs, kind)
-
-    def _queue(self, jobs: Iterable[Job], kind: Kind) -> None:
-        for job in jobs:
-            self._ledger.accept(job)
+            self._ledger.accept(job, holds_stores=self._holds_stores)
         self._drop_if_down(kind)
 
     def _drop(self, jobs: Collection[Job], why: str) -> None:
@@ -662,7 +650,7 @@ class RankSide:
             return
         self._closed = True
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
-        self._drop(self._take_held(self._held), "shutdown")
+        self._drop(self._ledger.apply_verdicts(confirmed=(), refused=self._unreported), "shutdown")
         for kind in Kind:
             self._dropped("shutdown", self._ledger.drop_queued(kind))
         if self._threads is not None:

@@ -299,3 +299,31 @@ def test_the_sizes_of_the_next_queued_jobs_are_told():
     rank = make_rank(2, 3)
     rank.accept(make_job(1, block_ids=(7,), hashes=(b"c",)))
     assert rank.queued_blocks(Kind.STORE, 2) == [1, 2]
+
+
+class TestHold:
+    @pytest.fixture
+    def rank(self):
+        rank = make_rank()
+        for job_id in (1, 2, 3, 8):
+            rank.accept(make_job(job_id), holds_stores=True)
+        return rank
+
+    def test_a_load_starts_while_the_stores_wait(self, rank):
+        rank.accept(make_job(4, Kind.LOAD), holds_stores=True)
+        assert (rank.start(Kind.STORE, 0.0), rank.start_job(1, 0.0), rank.start_job(4, 0.0)) == (None, False, True)
+
+    def test_each_store_follows_its_own_first_verdict(self, rank):
+        assert rank.apply_verdicts(confirmed=[3, 8, UNKNOWN], refused=[8, 1]) == [make_job(1), make_job(8)]
+        assert rank.apply_verdicts(confirmed=[1, 3], refused=[3, 8]) == []
+        view = rank.view()
+        assert (view.lives, view.held, view.refused) == ({3: Life.QUEUED}, {2}, {1, 8})
+
+    @pytest.mark.parametrize("refused", [[], [1]], ids=["held", "refused"])
+    def test_a_waiting_store_can_be_dropped_but_not_told_again(self, rank, refused):
+        rank.apply_verdicts((), refused)
+        with pytest.raises(ProtocolError, match="told twice"):
+            rank.accept(make_job(1))
+        rank.drop(make_job(1))
+        assert rank.take_reports() == report(Result.DROPPED, (0, 1))
+        assert (rank.view().held, rank.view().refused) == ({2, 3, 8}, set())

@@ -160,7 +160,7 @@ class Core:
 
     def cache(self, block, group, end):
         """The block gets a hash, and the next step's output confirms the block."""
-        self.side.confirmed._mark([block])
+        self.side.confirmed.marks.promise([block])
         self.pool._insert_block_hash(make_block_hash_with_group_id(hash_at(end), group), self.pool.blocks[block], end)
 
     def cached_copy(self, group, end):

@@ -1,6 +1,9 @@
 """Each rule of the mark by itself, on vLLM's real block pool. tests/integration/test_confirmed.py uses vLLM's scheduler."""
 
+import logging
+
 import pytest
+from vllm.lora.request import LoRARequest
 from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
 
 from tests.support import ledgers
@@ -61,7 +64,7 @@ def test_a_program_that_tells_of_no_output_saves_at_once_but_no_step_that_was_ta
     core.schedule(writer, 0 if is_taken_back else 6)
     assert bool(core.schedule(hit(core, block), BLOCK)) != is_taken_back
     assert not core.last_plan.holds_stores
-    assert not core.side.confirmed.owes_verdicts
+    assert not core.side.confirmed.marks.owes_verdicts
 
 
 @pytest.mark.parametrize("fate", ["computed", "in flight", "shortened", "taken back", "failed"])
@@ -239,3 +242,143 @@ def test_another_connectors_load_may_be_of_other_weights(core, has_new_weights):
     core.step()
     core.side.loads_ended([request.request_id], (), ())
     assert is_saved(core, request) != has_new_weights
+
+
+def faults(core):
+    return dict(core.side.snapshot()["faults"])
+
+
+def run_together(core, tokens, **fields):
+    """One step for several requests, with its output."""
+    core.schedule(num_scheduled_tokens={request.request_id: count for request, count in tokens.items()}, **fields)
+    core.step()
+
+
+def may_save(core, *requests):
+    return [core.side.confirmed.may_save(request) for request in requests]
+
+
+def test_each_promise_of_a_step_is_checked_by_itself(core):
+    preempted, shortened, left_out, whole = requests = [core.add(name, prompt=9) for name in "abcd"]
+    left_out.num_computed_tokens = BLOCK - 1
+    blocks = [promise(core, request, end) for request in requests for end in (4, 8)]
+    core.preempt(preempted)
+    run_together(core, {shortened: 7, whole: 8})
+    assert [block for block in blocks if is_cached(core, block)] == [blocks[2], *blocks[6:]]
+    assert faults(core) == {"step taken back": 5}
+
+
+def test_a_promise_before_the_admission_is_no_hit_of_its_own_request(core):
+    """vLLM hashes a request's blocks before it tells the connector of the admission."""
+    core.preempt(request := core.add())
+    core.tables["r"] = [core.new_blocks(2) for _ in core.plan.groups]
+    promise(core, request)
+    core.side.admitted(request, 0)
+    assert is_saved(core, request)
+
+
+def test_a_hash_after_a_preemption_does_not_count_for_the_earlier_admission(core):
+    core.step(request := core.add(), 6)
+    request.num_preemptions += 1
+    block = promise(core, request)
+    core.step()
+    assert not is_cached(core, block)
+
+
+def test_loads_that_end_together_have_their_own_results(core):
+    requests = [core.add(name, prompt=9, hit=BLOCK) for name in ("failed", "arrived", "open", "bad block", "last")]
+    core.step()
+    core.side.loads_ended({"failed", "arrived", "bad block", "last"}, {"failed"}, {core.block(requests[3], 0, BLOCK)})
+    promise(core, requests[3])
+    run_together(core, dict.fromkeys(requests, 1))
+    assert may_save(core, *requests) == [False, True, False, False, True]
+
+
+def test_a_request_loads_until_its_first_step_or_its_end(core):
+    starts, waits, ends, restarts = requests = [core.add(name, prompt=9, hit=BLOCK) for name in "abcd"]
+    core.step()
+    core.finish(ends)
+    restarts.num_computed_tokens = 0
+    core.admit(restarts, hit=0)
+    run_together(core, {starts: 1, restarts: 1})
+    new, aborted = core.add("new"), core.add("aborted")
+    core.finish(aborted)
+    assert list(filter(core.side.confirmed.is_loading, [*requests, new, aborted])) == [waits, new]
+    assert may_save(core, restarts) == [True]
+
+
+def test_a_failed_first_step_spoils_a_request_that_has_loaded(core):
+    request = core.add(prompt=13, hit=BLOCK)
+    core.step()
+    core.side.loads_ended({"r"}, (), ())
+    core.schedule(request, 1)
+    core.in_flight.clear()
+    assert not is_saved(core, request)
+
+
+def test_a_lost_empty_step_spoils_nothing(core):
+    core.step(request := core.add(), 1)
+    core.schedule()
+    core.in_flight.clear()
+    assert core.side.confirmed.awaits_output
+    assert is_saved(core, request)
+    assert not core.side.confirmed.awaits_output
+
+
+def test_each_hit_of_a_step_rests_on_its_own_blocks_and_copies(core):
+    wrong = promise(core, writer := core.add("writer"))
+    core.schedule(writer, 6)
+    core.in_flight.clear()
+    right = core.cached_copy(0, 6)
+    readers = [core.add("a", prompt=9), core.add("b", prompt=9), hit(core, wrong)]
+    sources = zip((right, wrong, right), readers, strict=True)
+    copies = [KVCacheBlockCopy(source, core.block(reader, 0, 6)) for source, reader in sources]
+    blocks = [promise(core, reader, 8) for reader in readers]
+    run_together(core, {one: 8 - one.num_computed_tokens for one in readers}, kv_cache_block_copies=copies)
+    assert [is_cached(core, block) for block in blocks] == [True, False, False]
+
+
+@pytest.mark.parametrize("copied", [0, 1])
+def test_each_moved_hash_needs_its_own_copy(core, copied):
+    copies = [KVCacheBlockCopy(core.cached_copy(0, end), *core.new_blocks(1)) for end in (4, 8)]
+    for copy in copies:
+        core.pool.move_block_hashes(core.pool.blocks[copy.src_block_id], core.pool.blocks[copy.dst_block_id])
+    core.step(core.add(), 1, kv_cache_block_copies=[copies[copied]])
+    assert [copy for copy in copies if is_cached(core, copy.dst_block_id)] == [copies[copied]]
+
+
+def test_a_refused_save_may_lose_its_hashes_and_each_evicted_block_is_counted(core):
+    request = core.add(prompt=9)
+    blocks = [core.pool.blocks[block] for block in core.tables["r"][0]]
+    core.pool.cache_full_blocks(request, blocks, 0, 2, BLOCK, 0)
+    (job,) = core.schedule(request, 8)
+    core.side.confirmed.dropped_token(request)
+    core.step()
+    core.side.apply_reports([ledgers.done(job)])
+    assert (may_save(core, request), faults(core)) == ([False], {"unconfirmed blocks": 2})
+
+
+def test_a_changed_adapter_stops_only_the_saves_of_its_requests(core):
+    requests = [core.add(name) for name in "ab"]
+    for request in requests:
+        request.lora_request = LoRARequest(request.request_id, 1, f"/adapters/{request.request_id}")
+        core.side.confirmed.admitted(request)
+    core.side.confirmed.marks.weights.outdate_adapters(["/adapters/b"])
+    assert may_save(core, *requests) == [True, False]
+
+
+def test_old_media_stop_a_requests_saves_without_a_warning(core, caplog):
+    with caplog.at_level(logging.INFO, "kvledger"):
+        core.side.confirmed.reads_old_media(request := core.add())
+    assert (may_save(core, request, core.add("other")), faults(core)) == ([False, True], {"old weights": 1})
+    assert [record.levelname for record in caplog.records if "encoded media" in record.message] == ["INFO"]
+
+
+def test_nan_evicts_pinned_blocks_and_stops_a_request_that_has_only_hit_them(core):
+    block = promise(core, writer := core.add())
+    (job,) = core.schedule(writer, 6)
+    core.step()
+    reader = hit(core, block)
+    core.side.found_nan([(job.job_id, 0)])
+    core.side.apply_reports([ledgers.done(job)])
+    assert (is_cached(core, block), may_save(core, reader), faults(core)) == (False, [False], {"computed on NaN": 1})

@@ -10,7 +10,7 @@ from kvledger.identity.media import HEADER
 from kvledger.scheduler.no_local_cache import NoLocalCache
 from tests.support import ledgers
 from tests.unit.scheduler.core import BLOCK, WINDOW, Core
-from tests.unit.scheduler.test_confirmed import is_saved
+from tests.unit.scheduler.test_confirmed import faults, is_saved
 
 
 def make_core(*groups, processor_cache_gb=4, interval=0, **facts):
@@ -19,10 +19,6 @@ def make_core(*groups, processor_cache_gb=4, interval=0, **facts):
         model_config=SimpleNamespace(multimodal_config=MultiModalConfig(mm_processor_cache_gb=processor_cache_gb)),
     )
     return Core(*groups, no_local_cache=NoLocalCache.of(config), **facts)
-
-
-def faults(core):
-    return dict(core.side.snapshot()["faults"])
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,7 @@
 """The rank's ledger behind one lock, with conditions on which transfer threads wait."""
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from kvledger.clock import running_time
 from kvledger.protocol import Copied, Job, Kind, Life, RankLedger, RankSnapshot, RankView, Report, Result
@@ -21,10 +21,18 @@ class LockedRankLedger:
         self._guarded: dict[int, int] = {}
         """For each thread in a guarded stage, its job."""
 
-    def accept(self, job: Job) -> None:
+    def accept(self, job: Job, *, holds_stores: bool = False) -> None:
         with self._changed:
-            self._ledger.accept(job)
-            self._queued[job.kind].notify_all()
+            self._ledger.accept(job, holds_stores=holds_stores)
+            if self._ledger.is_open(job.job_id):
+                self._queued[job.kind].notify_all()
+
+    def apply_verdicts(self, confirmed: Collection[int], refused: Collection[int]) -> list[Job]:
+        with self._changed:
+            to_drop = self._ledger.apply_verdicts(confirmed, refused)
+            if confirmed:
+                self._queued[Kind.STORE].notify_all()
+            return to_drop
 
     def next_job(self, kind: Kind, stopping: Callable[[], bool]) -> Job | None:
         """Wait for a job of this kind and start it; None when `stopping()`."""

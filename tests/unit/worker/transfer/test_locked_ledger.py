@@ -5,6 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -184,3 +185,15 @@ def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():
             time.sleep(0.001)  # lets the other thread run
         ledger.accept(make_job(jobs, Kind.LOAD))
         assert load.result(HANG_S) == make_job(jobs, Kind.LOAD)
+
+
+def test_a_held_store_wakes_the_store_thread_only_with_its_confirmation():
+    ledger = LockedRankLedger(make_rank())
+    with mock.patch.object(ledger._queued[Kind.STORE], "notify_all") as wake:
+        for job_id in (1, 2):
+            ledger.accept(make_job(job_id), holds_stores=True)
+        assert (ledger.apply_verdicts((), [1]), wake.call_count) == ([make_job(1)], 0)
+        assert (ledger.apply_verdicts([2], ()), wake.call_count) == ([], 1)
+        ledger.accept(make_job(3))
+        assert wake.call_count == 2
+    assert ledger.start(Kind.STORE) == make_job(2)
