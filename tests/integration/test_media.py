@@ -24,6 +24,7 @@ from kvledger.keys import parse_key
 from kvledger_conformance.engine.compat import RELEASE
 from tests.support.calls import with_calls
 from tests.support.pictures import make_idefics, prompt
+from tests.support.workers import Worker
 
 
 @pytest.fixture(scope="module")
@@ -110,6 +111,22 @@ def test_a_picture_that_old_weights_have_encoded_is_not_stored(front, engines):
     engine.core.reset_encoder_cache()
     serve(engine, red)
     assert engine.stored_keys() != []
+
+
+def test_a_written_adapter_outdates_its_own_pictures_and_leaves_those_of_old_weights_outdated(front, engines):
+    worker = Worker()
+    engine = with_calls(engines(depth=2, trust_media_names=True), [worker])
+    old, adapted, plain = (sent(front, prompt(*colors)) for colors in (["white", "red"], ["blue"], ["yellow"]))
+    adapted.mm_features[0].identifier = f"tuned:{adapted.mm_features[0].mm_hash}"
+    encoded = engine.scheduler.encoder_cache_manager.cached
+    encoded[old.mm_features[1].identifier] = set()
+    engine.core.collective_rpc(lambda _: worker.model.layers[0].weight.neg_())
+    engine.serve("text", [1, 2], max_tokens=1)
+    encoded.update({request.mm_features[0].identifier: set() for request in (adapted, plain)})
+    engine.core.collective_rpc("put_adapter", args=(1, 1))
+    for request in (old, adapted, plain):
+        serve(engine, request)
+        assert bool(engine.stored_keys()) == (request is plain)
 
 
 def test_the_hash_of_a_stored_picture_is_no_name_for_another_picture(front, engines):

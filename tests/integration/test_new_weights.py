@@ -509,3 +509,22 @@ def test_an_adapter_that_is_replaced_before_the_reset_loses_its_hits(make, tmp_p
             worker.put_adapter(1, seed)
         plain_reset(replica)
         assert replica.serve(lora_request=lora) == hit
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["weights first", "adapter first"])
+def test_blocks_of_old_weights_are_withheld_whether_an_adapter_is_written_before_or_after(make, order):
+    replica = make()
+    lora = LoRARequest("trained", 1, "no such path")
+    replica.call("put_adapter", 1, 1)
+    replica.serve()
+    replica.serve(lora_request=lora)
+    replica.allow_old_kv()
+    for update in [("swap_two_rows",), ("put_adapter", 1, 2)][::order]:
+        replica.call(*update)
+        replica.serve([1, 2])
+    stored = set(replica.engine.stored_keys())
+    for adapter in (None, lora):
+        replica.add([*PROMPT, *OTHER_PROMPT], lora_request=adapter)
+    replica.engine.run_to_idle()
+    assert set(replica.engine.stored_keys()) == stored
+    assert [replica.serve_afresh(lora_request=lora) for _ in range(2)] == [0, FULL]

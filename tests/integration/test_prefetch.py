@@ -134,3 +134,18 @@ def test_an_earlier_hit_in_memory_keeps_its_share_of_the_budget(site):
     here.add(4, 1)
     assert here.prefetched() == {}
     here.finish(hits=2)
+
+
+def test_a_waiting_hit_is_prefetched_in_a_later_epoch(site):
+    here = site()
+    assert here.engine.scheduler.reset_prefix_cache(reset_connector=True)
+    here.engine.serve("stored", here.prompt(1))
+    here.engine.await_files()
+    side = here.engine.connector.scheduler_side
+    assert here.engine.clients["rank0"]._inner.remove_by_prefix(side.keys.prefix(side._ledger.epoch), force=True)
+    assert here.engine.scheduler.reset_prefix_cache()
+    here.occupy()
+    here.add(1)
+    assert here.prefetched() == {1: 4}
+    here.engine.abort("running")
+    assert (here.engine.run_to_idle(), here.reads.total()) == (HIT, 4)

@@ -1,5 +1,6 @@
 """The superseder beside a folder that hangs or fails. test_conversations.py says which states it finds."""
 
+import contextlib
 from unittest import mock
 
 import pytest
@@ -8,8 +9,9 @@ from harness.faults import Gate
 from kvledger.errors import StoreError
 from kvledger.faults import Faults
 from kvledger.scheduler.conversations import superseder as module
+from tests.support.dict_tier import DictTier
 from tests.support.limits import HANG_S
-from tests.unit.scheduler.conversations.chats import DictFolder, state_key, superseding, turn
+from tests.unit.scheduler.conversations.chats import KEYS, PLAN, DictFolder, name, state_key, superseding, turn
 
 
 def chat(superseder, text):
@@ -90,3 +92,17 @@ def test_without_a_folder_turns_wait_only_if_there_is_a_memory(has_memory):
         chat(superseder, b"a")
         superseder.wait_idle(7.0)
     assert (queue.put.called, queue.wait.call_args) == (has_memory, mock.call(7.0))
+
+
+@pytest.mark.parametrize("emptied", [0, 1])
+def test_in_a_later_epoch_the_notes_of_one_tier_supersede_each_old_state_in_both_tiers(emptied):
+    tiers = [DictTier("near"), DictTier("far")]
+    with contextlib.closing(module.Superseder(PLAN, KEYS, tiers, mock.Mock(), Faults("test"))) as superseder:
+        superseder.add(turn(b"abc", 1), [2, 3], "later")
+        assert superseder.wait_idle(HANG_S)
+        tiers[emptied].objects.clear()
+        superseder.add(turn(b"abcd", 3), [4], "another")
+        superseder.add(turn(b"abcd", 3), [4], "later")
+        assert superseder.wait_idle(HANG_S)
+    old_states = KEYS.object_keys(shard=0, names=[name(b"a"), name(b"ab")], epoch="later")
+    assert [tier.demoted for tier in tiers] == [old_states] * 2

@@ -2,7 +2,7 @@
 
 import math
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -33,6 +33,7 @@ from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLoo
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
 from kvledger.times import MISS_VALID_S
+from tests.support.dict_tier import DictTier
 from tests.support.ledgers import OTHER, done, load, make_job, make_ledger, settle, store
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, KEYS, Store
@@ -56,6 +57,7 @@ class Engine:
         *,
         asks: bool = True,
         folder: Folder | None = None,
+        tiers: Sequence[DictTier] = (),
         shares_loads: bool = True,
         **settings: Any,
     ) -> None:
@@ -63,7 +65,7 @@ class Engine:
         self.meter.on = True
         self.forgotten: list[tuple[Any, ...]] = []
         self.a, self.b = make_request("a"), make_request("b")
-        self.service = make_service(self.store, lambda: self.now, tiers=[folder] if folder else [])
+        self.service = make_service(self.store, lambda: self.now, tiers=[folder] if folder else tiers)
         self.folder = folder
         self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
@@ -974,3 +976,19 @@ class TestAPrefetch:
         e.store.answers |= {(name, 0): 1 for name in use.from_disk}
         assert e.match(e.b) == HIT
         assert e.accept(e.b, 20).tiers == {}
+
+
+@pytest.mark.parametrize(("slow", "blocks"), [([], 5), (["disk"], 3), (["disk", "old store"], 1)])
+def test_a_hit_from_two_tiers_ends_before_each_tier_that_is_too_slow(make, slow, blocks):
+    tiers = {name: DictTier(name) for name in ("old store", "disk")}
+    tiers["old store"].is_disk = False
+    engine = make(tiers=list(tiers.values()), decline_slow_loads=True)
+    places = {1: "old store", 2: "old store", 3: "disk", 4: "disk"}
+    for block, name in places.items():
+        engine.store.answers[HASHES[block], 0] = 0
+        tiers[name].objects[KEYS.object_key(shard=0, name=HASHES[block])] = b"kv"
+    tiers["disk"].objects |= tiers["old store"].objects
+    for name in slow:
+        engine.hits._cost(tiers[name]).pays = Mock(return_value=False)
+    assert engine.match(engine.a) == (blocks * BLOCK, True)
+    assert engine.accept(engine.a, blocks * BLOCK).tiers == {block: places[block] for block in range(1, blocks)}

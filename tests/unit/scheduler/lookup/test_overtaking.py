@@ -213,3 +213,30 @@ def test_a_request_that_is_asked_twice_in_a_step_does_not_wait_for_itself():
     queue.waits_for_other_load(queue.later, 1600, 100)
     assert not queue.has_no_place(queue.later)
     assert not queue.holds_back(queue.later, 1, 100)
+
+
+@pytest.mark.parametrize(("tier", "waits"), [("slow", False), ("other", True), (None, True)])
+def test_an_overdue_load_ends_the_waiting_only_for_the_hits_of_its_own_tier(tier, waits):
+    queue = Queue()
+    queue.loads(HitState(None), 4096, 1024, 0.01, "slow")
+    for _ in range(4):
+        queue.step(LIMIT_S)
+    queue.loads(HitState(None), 4096, 1024, 0.01, tier)
+    assert queue.holds_back(queue.prefill, LONG) == waits
+
+
+def test_one_hit_that_gains_is_enough_for_a_prefill_to_wait():
+    queue = Queue()
+    for tokens in (LONG, 1024, LONG):
+        queue.hit(tokens_to_compute=tokens)
+    assert queue.holds_back(queue.prefill, LONG)
+
+
+def test_one_load_from_a_tier_is_enough_to_keep_a_hit_without_a_place_waiting():
+    queue = Queue()
+    queue.room = lambda: Room(places=0, blocks=100, spare_blocks=50)
+    allowed = []
+    for tier in (None, "a disk", None):
+        queue.loads(HitState(None), 16, 1, 0.01, tier)
+        allowed.append(queue.may_load_without_place(1))
+    assert allowed == [True, False, False]

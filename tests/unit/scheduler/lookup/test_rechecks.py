@@ -84,3 +84,21 @@ def test_a_lookup_passes_a_recheck_after_one_short_call():
         store.gate.open()
         assert service.result(long, HANG_S) == len(names)
     assert store.chunks()[:2] == [names[: RECHECK_KEYS // 8], HASHES]
+
+
+def test_a_miss_is_not_hidden_behind_a_recheck_of_an_old_epoch_a_hit_or_another_miss(asked):
+    store, clock, rechecks = asked
+    store.answers = {(HASHES[block], 0): 0 for block in (0, 2, 3)}
+    rechecks.ask(HASHES[:1], 1)
+    rechecks._ledger.reset("next", refused=False)
+    rechecks._ledger._selection.known.add(HASHES[:4])
+    for name in HASHES[1:4]:
+        rechecks.ask([name], 1)
+    assert [rechecks.gone("next") for _ in range(3)] == [([HASHES[2]], clock.now), ([HASHES[3]], clock.now), None]
+
+
+def test_each_piece_of_a_tail_is_rechecked_if_it_is_believed_stored(asked):
+    store, clock, rechecks = asked
+    store.answers[HASHES[1], 0] = 0
+    rechecks.ask_tail([HASHES[5], *HASHES[:2]])
+    assert (store.chunks(), rechecks.gone("")) == ([HASHES[:2]], ([HASHES[1]], clock.now))

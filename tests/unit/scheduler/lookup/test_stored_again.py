@@ -3,7 +3,7 @@
 import pytest
 
 from kvledger.disk.folder import Folder
-from kvledger.keys import Form
+from kvledger.keys import OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
@@ -11,6 +11,7 @@ from kvledger.scheduler.lookup import stored_again
 from kvledger.scheduler.lookup.questions import IN_MEMORY, Place
 from kvledger.scheduler.lookup.stored_again import LOG_EVERY_S, StoredAgain
 from kvledger.settings.loading import load_settings
+from tests.support.dict_tier import DictTier
 from tests.support.ledgers import make_job
 from tests.support.old_store import JoinedStore
 
@@ -56,3 +57,25 @@ def test_an_upgrade_has_one_line_a_minute(lines):
     loads = [([Place(tier=JoinedStore(None)), IN_MEMORY], 1.0), ((), LOG_EVERY_S), ((), LOG_EVERY_S + 1)]
     assert [again.end(loaded(), places, now) for places, now in loads] == [[b"a"], [], []]
     assert lines == ["kvledger: store upgrade: 1 of 4 loaded blocks came from the old store in the last 60 s"]
+
+
+def test_each_block_of_one_load_is_judged_by_its_own_place():
+    writable, read_only = DictTier("writable"), DictTier("read-only")
+    read_only.is_writable = False
+    places = {
+        b"in memory": IN_MEMORY,
+        b"failed": Place(tier=read_only),
+        b"copied up": Place(tier=writable),
+        b"only below": Place(tier=writable),
+        b"read-only": Place(tier=read_only),
+        b"format 1": Place(Form(RETIRED)),
+        b"old secret": Place(Form(OLD_SECRET)),
+        b"other size": Place(Form(of=4), writable),
+    }
+    forms = tuple(place.form or Form() for place in places.values())
+    job = make_job(
+        1, Kind.LOAD, block_ids=tuple(range(8)), hashes=tuple(places), forms=forms, copy_up=frozenset({2, 4})
+    )
+    settled = Settled(job=job, request_id="a", result=Result.FAILED, bad=(1,), current=True)
+    again = StoredAgain(load_settings({}, {}), Meter(), 0.0)
+    assert again.end(settled, list(places.values()), 0.0) == [b"only below", b"read-only", b"format 1", b"old secret"]

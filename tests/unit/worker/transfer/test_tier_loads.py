@@ -98,3 +98,10 @@ def test_a_load_puts_the_whole_objects_that_no_save_will_bring_into_the_memory(r
     rank.write(objects(*BLOCKS, shards=of or 1))
     rank.load(rank.job(copy_up=frozenset({1}), forms=(Form(of=of),) * len(BLOCKS)))
     assert (rank.loaded(), rank.backend.objects) == (set(BLOCKS), objects(*copied))
+
+
+def test_a_load_puts_all_its_objects_if_the_spare_rows_come_one_by_one(rank, monkeypatch):
+    monkeypatch.setattr(rank.staging, "take_spare", lambda _most: rank.staging.take(1, 0.0))
+    rank.write(objects(*BLOCKS))
+    rank.load(rank.job(copy_up=frozenset({0, 1, 3})))
+    assert rank.backend.objects == objects(5, 2, 3)
