@@ -68,6 +68,35 @@ ArriveTwice(r, p) ==                    \* an id that is used for one prompt, th
   /\ (nextJob = 1 /\ p = <<"a">>) \/ (nextJob = 2 /\ p = <<"c">>)
   /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
+SaverAndLoader == {<<"c">>, <<"a", "b">>}
+ArriveOwn(r, p) ==                                 \* request 1 has nothing to hit; request 2 may load its first block
+  /\ rst[r] = "none" /\ nextJob = 1 /\ Len(p) = r
+  /\ rst' = [rst EXCEPT ![r] = "waiting"] /\ rp' = [rp EXCEPT ![r] = p]
+  /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
+AllArrived == \A r \in Reqs : rst[r] # "none"
+AdmitsInOrder(r) ==                                \* all requests arrive before the first job, and none passes another
+  /\ Room /\ owed = 0 /\ rst[r] = "waiting"
+  /\ (nextJob = 1 => AllArrived) /\ \A x \in 1..(r - 1) : rst[x] # "waiting"
+ForeignPutFirst(k, x) ==                           \* as ForeignPutHit, but only before the first job
+  /\ HashOf(x) \in Hittable /\ store[k][x] = NoObj /\ nextJob = 1 /\ EpochOf(x) = epoch
+  /\ store' = [store EXCEPT ![k][x] = x]
+  /\ UNCHANGED <<coreVars, schedVars, rankVars>>
+Done(k, j) == rk[k][j].st \in {"ready", "sent", "gone"}
+
+(* The scene of MCDefaultRanks.  Request 1 computes a block and saves it, and that first step may fail.  The second step admits
+   request 2 with a load, and the ranks accept both steps before a forward ends.  Rank 2 follows rank 1, and only one
+   transfer runs at a time.                                                                                              *)
+FirstMayFail(wr) == IF nextJob = 1 THEN {"good", "fails"} ELSE {"good"}
+AdmitsEachOnce(r) == Room /\ rst[r] = "waiting" /\ nextJob = r /\ AllArrived /\ \A h \in Hittable : InStore(h)
+PollLaunched(k, s) == \A q \in Ranks : hooked[q] >= s /\ (q < k => polled[q] >= s)      \* as on a GPU: before the forward's end
+LoadBesideForward ==
+  /\ job[2].kind # "store"
+  /\ nextJob <= 2 => hooked[1] = 0 /\ ~pipe[2].on
+  /\ hooked[2] <= hooked[1] /\ fwd[2] <= fwd[1] /\ fwd[1] <= fwd[2] + 1
+  /\ pipe[2].on /\ fwd[1] > 0 => hooked[2] = 2
+  /\ \A j \in JobIds : rk[2][j].st = "running" => Done(1, j)
+  /\ Cardinality({<<k, j>> \in Ranks \X JobIds : rk[k][j].st \in {"running", "copied", "sending"}}) <= 1
+
 WaitsForStep == \E k \in Ranks, j \in JobIds : rk[k][j].st \in {"held", "ready", "copied"}
 HasNews == NothingToDo /\ WaitsForStep             \* no empty step without a verdict or a report
 DropRefused(k, j) ==                               \* a rank drops no other job
@@ -212,5 +241,7 @@ Never_RefusedOnRank == \A k \in Ranks : JobsIn(k, "refused") = {}
 Never_OtherHitsFailingStep ==   \* a second request computes on a block of a step in flight that will fail
   \A s \in InFlight : pipe[1].fate = "fails" /\ pipe[s].req # pipe[1].req => pipe[s].rd \cap pipe[1].wr = {}
 Never_HitOnLostStep == \A s \in InFlight : \A x \in pipe[s].rd : mark[x.block] # Mark("void", 0)
+Never_LoadedBeforeForward ==
+  ~\E j \in Live : ~StoreOf(j) /\ pipe[1].wr # {} /\ j \in pipe[2].jobs /\ \A k \in Ranks : Done(k, j) /\ fwd[k] = 0
 Never_ConfirmedBeforeFence == \A k \in Ranks : \A j \in Queued(k, "store") : FencePassed(k, j)
 =============================================================================

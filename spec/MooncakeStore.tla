@@ -21,8 +21,8 @@
 (*   store      one object per rank and block hash                         *)
 (*                                                                         *)
 (* Part 1 states PinnedNotFreed.  Part 2 has the six steps that matter for *)
-(* it; a first reading may stop there.  The later parts add admission,     *)
-(* loads, faults and resets.  The theorem is at the end.                   *)
+(* it; a first reading may stop there.  The later parts add the rest of a  *)
+(* step's output, loads, faults and resets.  The theorem is at the end.    *)
 (*                                                                         *)
 (* Bytes are part of the state, so TLC sees wrong bytes directly.  The     *)
 (* right bytes of a block are named by its hash and the weights' epoch.    *)
@@ -74,7 +74,7 @@ PinnedNotFreed ==
      RankStart         a rank begins the transfer, after the forward that fills the block and the scheduler's verdict
      DmaMove           the bytes move
      RankFinish        the rank's report is ready, but only when nothing moves any more
-     UpdateFromOutput  the last rank's report (TakeReports) arrives, and the pin goes (ref - 1)
+     ReleasePins       the last rank's report (TakeReports) arrives with a step's output, and the pin goes (ref - 1)
 
    So a transfer implies an unreported job, an unreported job implies a pin, and core hands out only blocks with ref = 0. *)
 
@@ -167,8 +167,9 @@ Copies(j) == Staged /\ job[j].kind = "store"
 ReportedBad(bad) == bad                       \* whatever did not provably arrive
 
 (* ACTION  RankStart(k, j, R)             WHO transfer thread CODE rank.start; batch_put/get is called
-   The least queued job of its kind starts, however many of them run: a store behind its compute fence.  R is what the
-   store refuses in the end, with a final code (no space): for that no transfer begins.                              *)
+   The least queued job of its kind starts, however many of them run.  A store waits for its compute fence.  A load waits for
+   no forward, not even that of the previous step: it is an EARLY load.  R is what the store refuses in the end, with a final
+   code (no space): for that no transfer begins.                                                                     *)
 RankStart(k, j, R) ==
   /\ rk[k][j].st = "queued" /\ j = Min(Queued(k, job[j].kind))
   /\ job[j].kind = "store" => FencePassed(k, j)
@@ -236,15 +237,17 @@ TakeReports(k) ==
   /\ HandIn(k, s)
   /\ UNCHANGED <<pipeRest, hooked, fwd, mem, dma, store>>
 
-NoPrompt == CHOOSE p \in Prompts : TRUE       \* prompt of an id that is not in use
-StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd[k] > 0
+(* The output that carries the last rank's report releases the job's pins, whatever the job's result.  For a staged store it
+   is enough that every rank has its copy.  `refs` are the reference counts before that release.                      *)
+Releases(j) == Complete(j) \/ SourcesFree(j)
+ReleasePins(refs) ==
+  ref' = [b \in Blocks |-> refs[b] - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held \cup Reserves(j)})]
 
-(* ACTION  UpdateFromOutput               WHO core, then kvledger's scheduler side
-   CODE    update_from_output: invalid blocks, update_connector_output -> ledger.apply_report, finished_recving
-   The oldest step is over on every rank.  Its output confirms its blocks, and decides its store jobs (Confirm, Verdict).
-   A load confirms the blocks that it has brought.  All reports that the output carries are applied: a job that every rank has
-   reported gives back its pins and returns failed blocks to its generation; a load that is over makes its request run
-   with what arrived (its good prefix), or wait again if nothing did, or frees the blocks of an aborted one.
+-----------------------------------------------------------------------------
+(* Part 3.  The output of a step.  UpdateFromOutput, at the end of this part, consists of the parts before it. *)
+
+(* Loads.  A load that is over makes its request run with what has arrived (its good prefix).  If nothing has arrived, the
+   request waits again.  An aborted request gives its targets back now.
    Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
    local prefix, and waits again: with any computed token left it would compute into the targets (L-06).
    SIMPLIFIED policy "recompute" only; promotion to RUNNING happens here, not in the next schedule().                 *)
@@ -256,53 +259,78 @@ GoodEnd(j) ==                          \* of several groups core takes all of a 
 Usable(j) == IF IsAbandoned(j) THEN 0 ELSE GoodEnd(j)
 Loaded(r) == rst[r] = "loading" /\ LoadsOf(r) # {}
 Arrived(r) == CHOOSE n \in {0} \cup Idx : \E j \in LoadsOf(r) : n = Usable(j)
-Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
-NewFull(r) == IF Loaded(r) THEN Arrived(r) ELSE full[r]
 Restart(r) == Loaded(r) /\ Arrived(r) = 0                  \* nothing arrived and no local prefix: look up again
 Released(r) == Restart(r) \/ (rst[r] = "zombie" /\ LoadsOf(r) # {})
-Completed == {j \in JobIds : Complete(j)}
-Releases(j) == Complete(j) \/ SourcesFree(j)   \* a job gives its pins back whatever its result, and when it is copied
-Told(k, j) == Word(k, j) \in pipe[1].rep
-AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
-Shift(c) == [k \in Ranks |-> c[k] - 1]
+NoPrompt == CHOOSE p \in Prompts : TRUE                    \* prompt of an id that is not in use
+EndLoads ==
+  /\ rst' = [r \in Reqs |-> IF Restart(r) THEN "waiting" ELSE IF Released(r) THEN "none"
+                            ELSE IF Loaded(r) THEN "running" ELSE rst[r]]
+  /\ full' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE IF Loaded(r) THEN Arrived(r) ELSE full[r]]
+  /\ tbl' = [r \in Reqs |-> IF Released(r) THEN NoTable ELSE tbl[r]]
+  /\ rgen' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE rgen[r]]
+  /\ rp' = [r \in Reqs |-> IF Released(r) /\ ~Restart(r) THEN NoPrompt ELSE rp[r]]
+RefsAfterLoads ==
+  [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
+                           - Cardinality({r \in Reqs : Released(r) /\ b \in Range(tbl[r])})]
+
+(* Marks.  The output confirms the blocks of its step, and a load confirms the blocks that it has brought.  Core hashes the
+   loaded blocks, and kvledger evicts the hashes of broken promises.
+   SIMPLIFIED the code confirms a loaded block only with the next step's output, and evicts it if that step fails.     *)
 Brought(j) == {x \in job[j].items : x.idx <= Usable(j)}
 EndedLoads(R) == UNION {LoadsOf(r) : r \in R}
+ConfirmBlocks ==
+  LET loaded == UNION {BlocksOf(Brought(j)) : j \in EndedLoads(Reqs)} IN
+  mark' = [b \in Blocks |-> IF b \in loaded THEN Confirmed ELSE [Confirm(b) EXCEPT !.step = IF @ > 0 THEN @ - 1 ELSE @]]
+LoadedPrefixes == UNION {{Item(i, tbl[r][i], rp[r][i]) : i \in 1..Arrived(r)} : r \in {r \in Reqs : Loaded(r)}}
 TakenOnTrust ==                        \* core hashes the targets that it frees, whatever has arrived (G33)
   IF "keeps hash" \in CoreFaults THEN UNION {job[j].items : j \in EndedLoads({r \in Reqs : Released(r)})} ELSE {}
-UpdateFromOutput ==
-  /\ StepOver /\ owed = 0 /\ pipe[1].fate # "fails"
+UpdateHashes ==
+  LET hashed == LoadedPrefixes \cup TakenOnTrust IN
+  cached' = [b \in Blocks |-> IF b \in BlocksOf(hashed) THEN Indexed((CHOOSE x \in hashed : x.block = b).hash)
+                              ELSE IF Broken(b) THEN Evicted(cached[b]) ELSE cached[b]]
+
+(* Jobs.  The ledger counts the reports, and gives its verdict on the step's stores.  A job that is over is forgotten. *)
+Told(k, j) == Word(k, j) \in pipe[1].rep
+AllGone(j) == \A k \in Ranks : (rk[k][j].st = "gone" \/ Told(k, j)) /\ Moving(k, j) = {}
+UpdateJobs ==
   /\ led' = [j \in JobIds |-> [Verdict(j, ApplyReport(j)) EXCEPT !.plan = IF @ > 1 THEN @ - 1 ELSE @]]
-  /\ LET loaded == UNION {BlocksOf(Brought(j)) : j \in EndedLoads(Reqs)}
-     IN mark' = [b \in Blocks |-> IF b \in loaded THEN Confirmed ELSE [Confirm(b) EXCEPT !.step = IF @ > 0 THEN @ - 1 ELSE @]]
-  /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]          \* a job that is over is forgotten
+  /\ job' = [j \in JobIds |-> IF AllGone(j) THEN NoJob ELSE job[j]]
   /\ rk' = [k \in Ranks |-> [j \in JobIds |-> IF Told(k, j) THEN [rk[k][j] EXCEPT !.st = "gone", !.bad = {}] ELSE rk[k][j]]]
-  /\ ref' = [b \in Blocks |-> ref[b] + Cardinality({j \in JobIds : b \in Reserves(j)})
-                                     - Cardinality({j \in JobIds : Releases(j) /\ b \in led[j].held \cup Reserves(j)})
-                                     - Cardinality({r \in Reqs : Released(r) /\ b \in Range(tbl[r])})]
+
+(* Results.  kvledger learns what the store has, which blocks a generation must save again, and whose hit has failed. *)
+Completed == {j \in JobIds : Complete(j)}
+Failing(r) == \E j \in LoadsOf(r) : BadOf(j) # {}
+NoteResults ==
   /\ known' = (known \cup UNION {StoredBy(j) : j \in Completed})
               \ UNION {LostBy(j) : j \in {j \in JobIds : Complete(j) \/ ApplyAbandoned(j)}}
   /\ trk' = [r \in Reqs |-> IF LosesLoad(trk[r]) THEN [trk[r] EXCEPT !.load = "tainted"]
                              ELSE IF LoadsOf(r) # {} /\ trk[r].load = "pending" THEN LoadFinished(trk[r], ~Failing(r))
                              ELSE AfterReports(trk[r])]
   /\ nohit' = [r \in Reqs |-> nohit[r] \/ LosesLoad(trk[r]) \/ (Failing(r) /\ rst[r] # "zombie")]
-  /\ full' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE NewFull(r)]
-  /\ tbl' = [r \in Reqs |-> IF Released(r) THEN NoTable ELSE tbl[r]]
-  /\ rgen' = [r \in Reqs |-> IF Released(r) THEN 0 ELSE rgen[r]]
-  /\ rst' = [r \in Reqs |-> IF Restart(r) THEN "waiting" ELSE IF Released(r) THEN "none"
-                            ELSE IF Loaded(r) THEN "running" ELSE rst[r]]
-  /\ rp' = [r \in Reqs |-> IF Released(r) /\ ~Restart(r) THEN NoPrompt ELSE rp[r]]
-  /\ cached' = [b \in Blocks |->
-                 IF \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b
-                 THEN Indexed(CHOOSE h \in Hashes : \E r \in Reqs : Loaded(r) /\ \E i \in 1..Arrived(r) : tbl[r][i] = b /\ rp[r][i] = h)
-                 ELSE IF b \in BlocksOf(TakenOnTrust) THEN Indexed((CHOOSE x \in TakenOnTrust : x.block = b).hash)
-                 ELSE IF Broken(b) THEN Evicted(cached[b]) ELSE cached[b]]
   /\ stalled' = (stalled /\ ~\E x \in pipe[1].rep \cup pipe[1].cop : job[x.job].kind = "store")
+  /\ mute' = StillMute
+
+(* The pipeline.  Every later step moves up by one slot. *)
+Shift(c) == [k \in Ranks |-> c[k] - 1]
+AdvancePipeline ==
   /\ pipe' = [s \in Slots |-> IF s < Depth THEN pipe[s + 1] ELSE NoStep]
-  /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd) /\ mute' = StillMute
+  /\ hooked' = Shift(hooked) /\ polled' = Shift(polled) /\ fwd' = Shift(fwd)
+
+(* ACTION  UpdateFromOutput               WHO core, then kvledger's scheduler side
+   CODE    update_from_output -> marks.end_step; update_connector_output -> ledger.apply_report; finished_recving
+   The oldest step is over on every rank, and its output arrives with the ranks' reports.                             *)
+StepOver == pipe[1].on /\ \A k \in Ranks : hooked[k] > 0 /\ polled[k] > 0 /\ fwd[k] > 0
+UpdateFromOutput ==
+  /\ StepOver /\ owed = 0 /\ pipe[1].fate # "fails"
+  /\ EndLoads
+  /\ ConfirmBlocks /\ UpdateHashes
+  /\ UpdateJobs /\ ReleasePins(RefsAfterLoads)
+  /\ NoteResults
+  /\ AdvancePipeline
   /\ UNCHANGED <<preempted, owed, calm, epoch, nextJob, mem, dma, store>>
 
 -----------------------------------------------------------------------------
-(* Part 3.  Core admits requests, with or without a load. *)
+(* Part 4.  Core admits requests, with or without a load. *)
 
 (* Admission of a waiting request with n blocks computed, by others or by a load: of the local prefix l what its layers will
    look at, whose blocks become shared, then new blocks f.                                                            *)
@@ -394,7 +422,7 @@ EmptyStep ==
                  mute, rankVars, store>>
 
 -----------------------------------------------------------------------------
-(* Part 4.  Requests arrive and end, and the weights change. *)
+(* Part 5.  Requests arrive and end, and the weights change. *)
 
 TakesInput == MidStep \/ CoreIdle                         \* arrivals and aborts; resets always wait
 
@@ -438,6 +466,8 @@ Wiped(s) == s                                 \* old objects stay until the stor
 
 (* ACTION  Reset                          WHO core, then kvledger's scheduler side
    CODE    reset_prefix_cache(reset_connector=True) -> reset_cache -> ledger.reset
+   This action and the next are the fallback for an engine that cannot read its weights.  By default it can: a reset then changes
+   nothing in the ledger, and the weights' content chooses the epoch.  models/Epochs.tla has those rules.
    New weights: whatever was computed before is wrong from now on.  Running requests were preempted before (Preempt); with
    a load pending the answer is False (no step here).  All generations end, nothing is believed stored, and from now on
    keys carry a new epoch: a job still in flight publishes under the old one, which nobody looks up any more.
@@ -465,9 +495,9 @@ ResetRefused ==
                  rankVars, store>>
 
 -----------------------------------------------------------------------------
-(* Part 5.  Ranks: forwards, staged stores, and transfers that do not end well. *)
+(* Part 6.  Ranks: forwards, staged stores, and transfers that do not end well. *)
 
-(* ACTION  RankAccept(k)                  WHO rank k          CODE start_load_kv, wait_for_save -> rank.accept
+(* ACTION  RankAccept(k)                  WHO rank k          CODE start_load_kv, wait_for_save -> rank.accept, rank.apply_verdicts
    The rank queues the loads of its next step, and holds the stores with the compute fence of that step.  It applies the step's
    verdicts to the stores that it holds.  The forward of the step is launched.  An empty step has no forward to wait for. *)
 Taken(j) == IF job[j].kind = "store" THEN "held" ELSE "queued"
@@ -563,7 +593,7 @@ RankExpire(k, j) ==
   /\ UNCHANGED <<rankRest, hooked, polled, fwd, mem, store>>
 
 -----------------------------------------------------------------------------
-(* Part 6.  Faults of the store, and the rest of the world. *)
+(* Part 7.  Faults of the store, and the rest of the world. *)
 
 (* ACTION  DmaFail(k, j, i)               WHO transfer engine
    The transfer of one block ends without success.  A get may have written part of the target (short read). *)
@@ -621,10 +651,10 @@ BecomeCalm ==
   /\ UNCHANGED <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, epoch, schedVars, rankVars, store>>
 
 -----------------------------------------------------------------------------
-(* Part 7.  Core breaks its promises.  NoPoison holds all the same. *)
+(* Part 8.  Core breaks its promises.  NoPoison holds all the same. *)
 
 (* ACTION  TakeBack(r, b)                 WHO core, then kvledger's scheduler side
-   CODE    schedule() with priorities: allocate_slots, then _preempt_request of the same request; build_connector_meta
+   CODE    schedule() with priorities: allocate_slots, then _preempt_request of the same request; marks.take_back
    Core schedules the next block of r, and hashes it.  A more urgent request then preempts r, and the step leaves without r.
    kvledger finds a promise without a step, and evicts the hash.
    SIMPLIFIED the work of the more urgent request is a step of its own.                                                *)

@@ -72,7 +72,8 @@ OldGenerationHarmless ==
   [][\A r \in Reqs : (trk[r].gen # 0 /\ trk'[r].gen = trk[r].gen /\ trk'[r].att # trk[r].att)
                      => \E j \in Live : job[j].gen = trk[r].gen /\ led'[j].st = "done"]_vars
 
-(* After a successful reset nothing older is served: a hit is offered only on objects made with the weights in use. *)
+(* A hit is offered only on objects made with the weights in use.  Here each reset brings new weights and a new epoch.  An engine
+   that reads its weights keeps its hits across a reset if the weights are the same (models/Epochs.tla).              *)
 ResetForgets == \A s \in Shards, h \in Hashes : store[s][KeyOf(h, epoch)] \in {NoObj, Right(h)}
 
 (* A reset that finds no block in use succeeds, and the engine stores again. *)

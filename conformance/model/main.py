@@ -16,7 +16,7 @@ from conformance.tla import java, tlc, value
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = ("MC", "MCHazards", "MCStaged", "MCConfirm", "Canary")
+CORE = ("MC", "MCHazards", "MCStaged", "MCDefaultPath", "MCDefaultRanks", "MCDefaultReuse", "Canary")
 """CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
@@ -73,7 +73,7 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     if options.names and (options.cfg or options.list):
         p.error("--list and --cfg run nothing: no further name goes with them")
     checks = manifest.load()
-    names = [options.cfg] if options.cfg else options.names
+    names = [current_name(name) for name in ([options.cfg] if options.cfg else options.names)]
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
@@ -82,6 +82,13 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     if options.ci and not names:
         return options, [c for c in checks if is_core(c)]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
+
+
+def current_name(name: str) -> str:
+    current = manifest.retired().get(name, name)
+    if current != name:
+        print(f"{current} has replaced {name}", file=sys.stderr)
+    return current
 
 
 def is_core(check: Check) -> bool:

@@ -131,6 +131,11 @@ def load() -> list[Check]:
     return checks
 
 
+def retired() -> dict[str, str]:
+    """The names of earlier checks, each with the check that has taken its place."""
+    return dict(_toml(SPEC / "manifest.toml")["retired"])
+
+
 def counts() -> dict[str, dict[str, int]]:
     """Recorded figures per check: distinct states and depth, or the length of the shortest trace."""
     return json.loads(COUNTS.read_text(encoding="utf-8")) if COUNTS.exists() else {}

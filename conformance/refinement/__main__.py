@@ -26,7 +26,10 @@ def add_commands(known: Any) -> None:
         machine.add_argument("--profile", default="dev", choices=suite.PROFILES, help="how many traces are tried")
         machine.add_argument("--lock", action="store_true", help="let TLC make stale counterexamples anew")
         machine.add_argument(
-            "--slice", action="append", choices=(*tour.SLICES, *tour.NIGHTLY), help="only this slice; default: all"
+            "--slice",
+            action="append",
+            choices=(*tour.SLICES, *tour.NIGHTLY, *tour.RETIRED),
+            help="only this slice; default: all",
         )
         if name == "two-sided":
             machine.add_argument("--twins", type=Path, help="has no effect any more")

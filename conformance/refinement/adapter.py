@@ -21,7 +21,7 @@ from conformance.refinement.core import (
 )
 from conformance.refinement.world import KEYS, NEVER_S, NO_STORE, Bounds, Divergence, State
 from conformance.tla.value import rows
-from kvledger.protocol import Abandoned, Copied, Kind, RankLedger, Report, Result, StepPlan
+from kvledger.protocol import Abandoned, Copied, RankLedger, RankView, Report, Result, StepPlan
 from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
 
@@ -68,8 +68,6 @@ class LedgerAdapter(Adapter):
         self.outputs: list[tuple[list[Report], list[Copied], list[Abandoned]]] = []
         """What the ranks say with each step in flight."""
         self.said: dict[tuple[int, int], Report] = {}
-        self.held: list[dict[int, str]] = [{} for _ in self.rank]
-        """Each rank's stores that are "held" or "refused". In the connector, `RankSide` keeps them from the rank's ledger."""
 
     def _launch(self, _plan: StepPlan) -> None:
         self.outputs.append(([], [], []))
@@ -85,6 +83,9 @@ class LedgerAdapter(Adapter):
     def stored(self, k: int, name: bytes) -> Any:
         return self.objects.get(k, name, self.ledger.epoch)
 
+    def rank_view(self, k: int) -> RankView:
+        return self.rank[k].view()
+
     def do_Reset(self, before: State, after: State) -> None:  # noqa: N802 - the model's name
         super().do_Reset(before, after)
         if before["store"] != after["store"]:
@@ -95,17 +96,9 @@ class LedgerAdapter(Adapter):
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["hooked"], after["hooked"])
         plan = self.pipe[before["hooked"][k]]
-        held = self.held[k]
-        for j in held.keys() & plan.cancelled:
-            held[j] = "refused"
-        for j in sorted(held.keys() & plan.confirmed):
-            del held[j]
-            self.rank[k].accept(self.job(j))
+        self.rank[k].apply_verdicts(plan.confirmed, plan.cancelled)
         for job in plan.jobs:
-            if job.kind is Kind.STORE and plan.holds_stores:
-                held[job.job_id] = "held"
-            else:
-                self.rank[k].accept(job)
+            self.rank[k].accept(job, holds_stores=plan.holds_stores)
 
     def do_RankForward(self, _before: State, _after: State) -> None:  # noqa: N802
         """The ledgers are not told."""
@@ -135,7 +128,6 @@ class LedgerAdapter(Adapter):
 
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
-        self.held[k].pop(j, None)
         self.rank[k].drop(self.job(j))
 
     def do_RankCopied(self, before: State, after: State) -> None:  # noqa: N802

@@ -48,7 +48,7 @@ def traces(arguments: argparse.Namespace) -> int:
         _say(f"stale: {line} (machine --lock makes it anew)")
     slices = []
     for name in arguments.slice or (*tour.SLICES, *tour.NIGHTLY):
-        slices.append(row := machine.run(graph.export(name), arguments.profile))
+        slices.append(row := machine.run(graph.export(tour.RETIRED.get(name, name)), arguments.profile))
         _say(f"slice {row['name']:11} {row['steps']:>7} actions  {row['failure'] or 'no divergence'}")
     examples = []
     of_mutants = {} if arguments.slice else counterexamples.load()

@@ -25,7 +25,7 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import parse_key
 from kvledger.metadata import LedgerMetadata
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Job, Kind, StepPlan
+from kvledger.protocol import Job, Kind, RankView, StepPlan
 from kvledger.protocol.views import SideView
 from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
@@ -82,8 +82,9 @@ def _has_abandoned(state: State, k: int, j: int) -> bool:
 class Hooks:
     """`core.Side` by way of the connector's hooks. The connector takes this object for vLLM's scheduler."""
 
-    def __init__(self, connector: MooncakeLedgerConnector, cache_manager: Any) -> None:
+    def __init__(self, connector: MooncakeLedgerConnector, cache_manager: Any, *, defers_frees: bool = False) -> None:
         self.connector = connector
+        self.defer_block_free = defers_frees
         self.metadata: Any = None
         """Of the last step."""
         connector.bind_kv_cache_manager(cache_manager)
@@ -141,7 +142,8 @@ class ConnectorAdapter(core.Adapter):
             scheduler_side=self._scheduler_side,  # type: ignore[arg-type]
         )
         connector = self._deployment.connector(KVConnectorRole.SCHEDULER, parts)
-        self.side = Hooks(connector, SimpleNamespace(block_pool=self.pool, get_blocks=self._table, log_stats=False))
+        manager = SimpleNamespace(block_pool=self.pool, get_blocks=self._table, log_stats=False)
+        self.side = Hooks(connector, manager, defers_frees=self.bounds.defers_frees)
         self._aggregator = KVOutputAggregator.from_connector(connector, self.ranks)
         self._steps: list[tuple[bytes, list[KVConnectorOutput]]] = []
         """Of each step in flight: its pickled metadata, and the output of each rank."""
@@ -242,10 +244,15 @@ class ConnectorAdapter(core.Adapter):
 
     # -- ranks -------------------------------------------------------------
 
+    def rank_view(self, k: int) -> RankView:
+        return self.rank[k].connector.rank_side.view()
+
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["hooked"], after["hooked"])
         slot = before["hooked"][k]
         stores = [job.job_id for job in self.pipe[slot].jobs if job.kind is Kind.STORE]
+        if before["fwd"][k] < slot:
+            self.rank[k].earlier_forward_runs()
         gate = self.rank[k].begin_step(pickle.loads(self._steps[slot][0]), stores=bool(stores))
         self._gates.update({(k, j): gate for j in stores})
 
@@ -254,6 +261,7 @@ class ConnectorAdapter(core.Adapter):
         for (block,) in rows(before["pipe"][before["fwd"][k]]["wr"], "block"):
             self.rank[k].write(block, after["mem"][k][block - 1])
             self._given_up.pop((k, block), None)
+        self.rank[k].forward_ended()
 
     def do_TakeReports(self, before: State, after: State) -> None:  # noqa: N802
         k = changed(before["polled"], after["polled"])

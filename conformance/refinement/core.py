@@ -14,7 +14,7 @@ from vllm.v1.request import Request
 from conformance.refinement import world
 from conformance.refinement.world import BLOCK_SIZE, NO_STORE, Bounds, Divergence, State
 from kvledger.errors import ProtocolError
-from kvledger.protocol import Job, Ledger, LedgerView, PinTable, Report, Result, StepPlan
+from kvledger.protocol import Job, Ledger, PinTable, RankView, Report, Result, StepPlan
 from kvledger.protocol.views import SideView
 
 UNTOLD = frozenset({"SlideOut", "BecomeCalm"})
@@ -74,6 +74,8 @@ class Adapter(abc.ABC):
         self.jobs: dict[int, Job] = {}
         self.indices: dict[int, list[int]] = {}
         """Per job: the model's block index of each position."""
+        self.just_loaded: dict[int, int] = {}
+        """Each loaded block, with the number of outputs until that of the next step that core schedules."""
         self._build_kvledger()
         self.epochs = [self.ledger.epoch]
 
@@ -93,9 +95,9 @@ class Adapter(abc.ABC):
     def stored(self, k: int, name: bytes) -> Any:
         """What the store has for rank `k` under the key that kvledger makes of this hash now; None if nothing."""
 
-    def view(self) -> LedgerView:
-        """The scheduler side's ledger in the model's words."""
-        return self.side.view().ledger
+    @abc.abstractmethod
+    def rank_view(self, k: int) -> RankView:
+        """The ledger of rank `k` in the model's words."""
 
     # -- edges -------------------------------------------------------------
 
@@ -261,10 +263,12 @@ class Adapter(abc.ABC):
         for block, (old, new) in enumerate(zip(before["mark"], after["mark"], strict=True), 1):
             if (old["st"], new["st"]) == ("void", "none"):
                 self._expect_evicted(block)
+        self.just_loaded = {block: outputs - 1 for block, outputs in self.just_loaded.items() if outputs > 1}
         for r, full in enumerate(after["full"]):  # of a load, what arrived counts as computed
             if (full, after["rst"][r]) != (before["full"][r], before["rst"][r]):
                 self.requests[str(r + 1)].num_computed_tokens = full * BLOCK_SIZE
                 self._hash(str(r + 1), after["tbl"][r], before["full"][r], full)
+                self.just_loaded |= dict.fromkeys(after["tbl"][r][before["full"][r] : full], len(self.pipe) + 1)
 
     def do_StallTimeout(self, _before: State, _after: State) -> None:  # noqa: N802
         self.now += world.STALL_S + 1.0

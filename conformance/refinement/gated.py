@@ -186,6 +186,7 @@ class Rank:
         self.client = Client(objects, of_rank=True)
         self._fence = Fence(None)
         self._gates: list[Gate] = []
+        self._after_forward = Gate()
         self._taken: set[Call] = set()
         self._held = KVConnectorOutput(finished_recving=set())
         connect: Callable[..., Client] = lambda *_, **__: self.client  # noqa: E731
@@ -206,6 +207,14 @@ class Rank:
         data = kv_bytes(content, self.index)
         for n, layer in enumerate(self._layers):
             layer[block] = list(data[n * LAYER_BYTES : (n + 1) * LAYER_BYTES])
+
+    def earlier_forward_runs(self) -> None:
+        """The fence that the next step records at its bind passes only with `forward_ended`. An early load does not need it."""
+        self._fence = self._after_forward = Gate()
+        self._gates.append(self._after_forward)
+
+    def forward_ended(self) -> None:
+        self._after_forward.decide(passes=True)
 
     def begin_step(self, metadata: Any, *, stores: bool) -> Gate:
         """Launch a step's forward. Returns the fence behind that forward; only a step that `stores` is held by it."""

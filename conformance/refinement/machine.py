@@ -1,6 +1,7 @@
 """A Hypothesis state machine whose rules are the model's actions: `MooncakeLedgerConnector` must follow the model's traces.
 
 TLC's state graph of a slice says which actions are possible, and which state each leads to. Hypothesis chooses among them.
+Before that, each kind of action is taken once on its shortest trace.
 If the connector does something else, Hypothesis shrinks the trace. The counterexamples of the wrong models are traces, too.
 They are replayed on the ledgers alone, because real threads cannot take every step of a wrong model.
 """
@@ -183,6 +184,23 @@ def _rule(action: str, most: int) -> Any:
     return possible(rule(choice=st.integers(0, most - 1))(take))
 
 
+def _take_each_kind(machine: type[Machine]) -> None:
+    """Go to the nearest edge of each kind: an action, with what it does to the marks. Chance could miss a rare kind."""
+    graph = machine.graph
+    nearest: dict[object, tuple[int, ...]] = {}
+    for number, (source, action, target) in enumerate(graph.edges):
+        marks = zip(graph.state(source)["mark"], graph.state(target)["mark"], strict=True)
+        changes = sorted((old["st"], old["step"], new["st"]) for old, new in marks if old["st"] != new["st"])
+        nearest.setdefault((action, *changes), (*machine.paths[source], number))
+    for path in nearest.values():
+        walk = machine()
+        try:
+            for number in path:
+                walk.take(number)
+        finally:
+            walk.teardown()
+
+
 def _shortest(machine: type[Machine]) -> tuple[Trace, str]:
     """A shorter trace that ends with the same action as the last run and goes wrong, too; else the last run.
 
@@ -211,6 +229,7 @@ def run(graph: Graph, profile: str = "dev") -> dict[str, Any]:
         phases=(Phase.generate, Phase.shrink),
     )  # fmt: skip
     try:
+        _take_each_kind(machine)
         run_state_machine_as_test(seed(selection.seed())(machine) if selection.seed() else machine, settings=options)
     except Divergence as divergence:
         failure = str(divergence)

@@ -11,8 +11,6 @@ from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Report, Result
 
 Attempt = tuple[str, Callable[[], Any]]
-UNKNOWN = ("none", "held", "refused")
-"""A rank's ledger has not heard of a job with one of these lives."""
 
 
 def sweep(adapter: LedgerAdapter, state: State) -> int:
@@ -55,12 +53,15 @@ def _forbidden(adapter: LedgerAdapter, state: State) -> Iterator[Attempt]:
 def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedger) -> Iterator[Attempt]:
     j, now = job.job_id, adapter.now
     forbidden: list[Attempt] = []
-    if life not in UNKNOWN:
+    if life != "none":
         forbidden.append(("accept", lambda: rank.accept(job)))
-    if life not in (*UNKNOWN, "queued"):
+    if life not in ("none", "held", "refused", "queued"):
         forbidden.append(("drop", lambda: rank.drop(job)))
     if life != "queued":
-        forbidden += [("cancel", lambda: rank.cancel(j))]
+        forbidden += [("cancel", lambda: rank.cancel(j)), ("start", lambda: rank.start_job(j, now))]
+    if life != "held":
+        forbidden += [("a refusal", lambda: rank.apply_verdicts((), [j]) != [])]
+        forbidden += [("a confirmation", lambda: rank.apply_verdicts([j], ()) != [])]
     if life not in ("running", "quar") or job.kind is Kind.STORE:
         forbidden += [("abandon", lambda: rank.abandon(j))]
     if life != "running":

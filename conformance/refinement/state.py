@@ -3,11 +3,11 @@
 Both sides are brought into one form, a `View`, and compared field by field. Two things are looked at through a coarser
 eye. Generation numbers: only whether a job belongs to its request's current generation. Where the budget is smaller than
 the pool, frontier and retry: what is still to be stored. kvledger does not look at a request while the budget is used up,
-the model does, and notes what it passes over.
+the model does, and notes what it passes over. The marks are compared block by block (`_fitting_marks`).
 """
 
 import dataclasses
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,10 +15,16 @@ from conformance.model import story
 from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.core import Adapter
 from conformance.refinement.world import State
-from kvledger.protocol import LedgerView, OpenJobView, TrackerView
+from kvledger.protocol import LedgerView, OpenJobView, RankView, TrackerView
 
-LIVES = {"queued": "queued", "running": "running", "copied": "copied", "sending": "copied", "quar": "quarantined"}
-LIVES |= {"held": "held", "refused": "refused"}
+LIVES = {
+    "queued": "queued",
+    "running": "running",
+    "copied": "copied",
+    "sending": "copied",
+    "quar": "quarantined",
+    "refused": "refused",
+}
 LOADS = {"loaded": "none"}
 """The model does not keep that a load has arrived."""
 
@@ -43,6 +49,7 @@ class View:
     """Of each step in flight, the oldest first."""
     found_by_a_lookup: dict[tuple[int, str], Any]
     """Content under the key that kvledger makes of a hash now."""
+    held_by_ranks: list[frozenset[int]]
     jobs_of_ranks: list[dict[int, str]]
     unread_reports: list[dict[int, tuple[int, ...]]]
     """Bad block indices, `NO_STORE` first if the store was away."""
@@ -107,6 +114,7 @@ def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
         },
         requests_whose_hit_failed=frozenset(str(r) for r, gone in enumerate(state["nohit"], 1) if gone),
         jobs_of_steps=[step["jobs"] for step in state["pipe"] if step["on"]],
+        held_by_ranks=[frozenset(j for j, e in enumerate(row, 1) if e["st"] == "held") for row in state["rk"]],
         jobs_of_ranks=[{j: LIVES[e["st"]] for j, e in enumerate(row, 1) if e["st"] in LIVES} for row in state["rk"]],
         unread_reports=[
             {j: tuple(sorted(e["bad"])) for j, e in enumerate(row, 1) if e["st"] == "ready"} for row in state["rk"]
@@ -121,9 +129,9 @@ def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
     )
 
 
-def code_view(adapter: Adapter, model: View) -> View:
+def code_view(adapter: Adapter, ledger: LedgerView, model: View) -> View:
     """kvledger's side; `model` says only which hashes and keys there are."""
-    ledger = adapter.view()
+    ranks = [adapter.rank_view(k) for k in range(adapter.ranks)]
     letters = {h for _, h in model.found_by_a_lookup}
     return View(
         references=tuple([b.ref_cnt for b in adapter.pool.blocks[1:]][: len(model.references)]),
@@ -138,18 +146,18 @@ def code_view(adapter: Adapter, model: View) -> View:
         requests_whose_hit_failed=ledger.nohit,
         jobs_of_steps=[frozenset(job.job_id for job in plan.jobs) for plan in adapter.pipe],
         found_by_a_lookup={(k, h): adapter.stored(k, h.encode()) for k, h in model.found_by_a_lookup},
-        **_of_ranks(adapter, model),
+        held_by_ranks=[rank.held for rank in ranks],
+        **_of_ranks(adapter, ranks, model),
     )
 
 
-def _of_ranks(adapter: Adapter, model: View) -> dict[str, Any]:
+def _of_ranks(adapter: Adapter, ranks: Sequence[RankView], model: View) -> dict[str, Any]:
     """Real threads run ahead of the model, up to their next call. `ConnectorAdapter` compares what its ranks say instead."""
     if not isinstance(adapter, LedgerAdapter):
         return {name: getattr(model, name) for name in ("jobs_of_ranks", "unread_reports", "untold_copies")}
-    ranks = [rank.view() for rank in adapter.rank]
     return {
         "jobs_of_ranks": [
-            {j: life.value for j, life in rank.lives.items()} | adapter.held[k] for k, rank in enumerate(ranks)
+            {j: life.value for j, life in rank.lives.items()} | dict.fromkeys(rank.refused, "refused") for rank in ranks
         ],
         "unread_reports": [{r.job_id: adapter.bad_indices(r) for r in rank.ready} for rank in ranks],
         "untold_copies": [frozenset(c.job_id for c in rank.copied) for rank in ranks],
@@ -182,11 +190,31 @@ def _job(ledger: LedgerView, entry: OpenJobView) -> tuple[Any, ...]:
 def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_key) -> list[str]:
     """Where kvledger's state differs from the model's."""
     model = model_view(state, key_epoch, adapter.coarse)
-    code = code_view(adapter, model)
+    side = adapter.side.view()
+    code = code_view(adapter, side.ledger, model)
     if code == model:
-        return []
+        return _wrong_marks(adapter, side.mark, state)
     pairs = [(f.name, getattr(code, f.name), getattr(model, f.name)) for f in dataclasses.fields(View)]
     return [_tell(name, mine, theirs) for name, mine, theirs in pairs if mine != theirs]
+
+
+def _wrong_marks(adapter: Adapter, marks: Mapping[int, str], state: State) -> list[str]:
+    return [
+        f"mark of block {block}: {found}, model {mark['st']}"
+        for block, mark in enumerate(state["mark"], 1)
+        if (found := marks.get(block, "none")) not in _fitting_marks(adapter, block, mark["st"])
+    ]
+
+
+def _fitting_marks(adapter: Adapter, block: int, in_model: str) -> tuple[str, ...]:
+    """The statuses that the block's mark may have in the code. The code never confirms more than the model does."""
+    if in_model == "void":  # the model knows at once that a promise is void; the code may need an output to see that
+        return "promised", "void", "none"
+    if not adapter.pool.blocks[block].is_promised:  # a partly filled block, or the target of an aborted load
+        return ("none",)
+    if in_model == "confirmed" and block in adapter.just_loaded:  # see `ConfirmBlocks`
+        return ("promised",)
+    return (in_model,)
 
 
 def _tell(name: str, code: Any, model: Any) -> str:

@@ -116,17 +116,19 @@ SLICES = (
     "reserved",
     "budget",
     "staged",
-    "stagedreuse",
     "stagedload",
     "hazards",
     "requests",
     "window",
     "outage",
     "promises",
+    "early",
 )
 """Slices that every run tours."""
 NIGHTLY = ("loads",)
 """Larger ones."""
+RETIRED = {"stagedreuse": "hazards"}
+"""Earlier names that `--slice` still accepts, each with the slice that has taken its place."""
 LOCK = Path(__file__).resolve().parent / "graph.lock"
 """The reviewed file of the graphs' figures."""
 

@@ -45,6 +45,7 @@ class Bounds:
     depth: int
     staged: bool
     slides: bool
+    defers_frees: bool = False
 
     @classmethod
     def read(cls, cfg_text: str) -> "Bounds":
@@ -57,6 +58,7 @@ class Bounds:
             depth=int(found["Depth"]),
             staged="Staged" in found,
             slides="Sliding" in found,
+            defers_frees=found["DeferFree"] == "TRUE",
         )
 
     def copies(self, job: Job) -> bool:
@@ -83,6 +85,8 @@ class Block:
     block_id: int
     ref_cnt: int = 0
     block_hash: bytes | None = None
+    is_promised: bool = False
+    """Whether core has hashed the block since its allocation, even if kvledger has evicted the hash."""
 
 
 class Pool:
@@ -108,11 +112,14 @@ class Pool:
     def get_new_blocks(self, block_ids: Sequence[int]) -> list[Block]:
         """The model has chosen these blocks. The adapter counts their references with the block tables."""
         self.evict_blocks(block_ids)
+        for block_id in block_ids:
+            self.blocks[block_id].is_promised = False
         return [self.blocks[block_id] for block_id in block_ids]
 
     def cache_full_blocks(self, _request: Request, blocks: Sequence[Block], first: int, end: int, _size: int) -> None:
         for block in blocks[first:end]:
             block.block_hash = HASHED
+            block.is_promised = True
 
     def evict_blocks(self, block_ids: Iterable[int]) -> None:
         for block_id in block_ids:
@@ -151,6 +158,7 @@ class StepOutput:
     has_sync_kv_loads: bool = False
     scheduled_new_reqs: tuple[()] = ()
     kv_cache_block_copies: tuple[()] = ()
+    new_block_ids_to_zero: tuple[()] = ()
 
     @property
     def total_num_scheduled_tokens(self) -> int:

@@ -14,7 +14,6 @@ ArriveInOrder(r, p) ==                  \* two ids, each with a prompt of its ow
   /\ UNCHANGED <<rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch, schedVars, rankVars, store>>
 PollInTurn(k, s) == \A q \in Ranks : fwd[q] >= s /\ (q < k => polled[q] >= s)                 \* after all forwards, rank by rank
 Begun(k, j) == rk[k][j].st \notin {"none", "held", "queued"}
-Done(k, j) == rk[k][j].st \in {"ready", "sent", "gone"}
 SecondRankLags ==                       \* rank 2 follows rank 1, and each rank sends one job after the other
   /\ hooked[2] <= fwd[1]
   /\ Begun(2, 1) => Done(1, 1) \/ 1 \in led[1].cop
@@ -24,8 +23,4 @@ AdmitsOnceStored(r) ==
   /\ Room /\ owed = 0 /\ rst[r] = "waiting" /\ \A h \in Hittable : InStore(h)
 AbortLoading(r) ==
   /\ CoreIdle /\ rst[r] = "loading" /\ Gone(r, "zombie") /\ UNCHANGED <<rgen, full, tbl, ref>>
-ForeignPutFirst(k, x) ==
-  /\ HashOf(x) \in Hittable /\ store[k][x] = NoObj /\ nextJob = 1 /\ EpochOf(x) = epoch
-  /\ store' = [store EXCEPT ![k][x] = x]
-  /\ UNCHANGED <<coreVars, schedVars, rankVars>>
 =============================================================================

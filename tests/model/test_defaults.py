@@ -5,7 +5,7 @@ from itertools import combinations
 
 import pytest
 
-from conformance.model import manifest
+from conformance.model import main, manifest
 from kvledger.settings.config import Settings
 
 MODELS = [check for check in manifest.load() if check.kind == "model" and check.base.startswith("MC")]
@@ -70,3 +70,11 @@ def test_a_missing_pair_is_noticed() -> None:
     missing = never_combined(in_use(Settings()), [model for model in MODELS if not model.traces])
     assert ("checksums", "two steps") in missing
     assert ("loads", "staged") not in missing
+
+
+def test_ci_checks_that_the_default_path_refines_the_proof_despite_vllms_faults() -> None:
+    default_path = {"Staged": "<- Copied", "Loads": "= TRUE", "Depth": "= 2"}
+    refining = [model.config().constants for model in MODELS if main.is_core(model) and model.property == "RefinesInd"]
+    on_path = [constants for constants in refining if default_path.items() <= constants.items()]
+    assert any(constants["CoreFaults"] == "<- AllFaults" for constants in on_path)
+    assert any(constants["Ranks"] == "= {1, 2}" for constants in on_path)

@@ -258,3 +258,10 @@ def test_plain_tlc_takes_the_main_configuration_with_either_module(tmp_path: Pat
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
     assert ended.returncode == 0, ended.stdout
     assert "No error has been found" in ended.stdout
+
+
+def test_the_name_of_a_retired_check_runs_its_successor(capsys):
+    retired = manifest.retired()
+    _, checks = main.read(list(retired))
+    assert {check.name for check in checks} == set(retired.values())
+    assert "MCDefaultPath has replaced MCConfirm\n" in capsys.readouterr().err

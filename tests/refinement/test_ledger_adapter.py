@@ -22,13 +22,14 @@ NO_STEP = {
 NO_LED = {"st": "none", "held": frozenset(), "rep": frozenset(), "cnt": 0, "cop": frozenset(), "bad": frozenset()}
 NO_RK = {"st": "none", "bad": frozenset(), "slot": (("none", 0),)}
 NO_JOB = {"kind": "none", "req": 0, "gen": 0, "epoch": 0, "items": frozenset()}
+NO_MARK = {"st": "none", "step": 0}
 NO_TRACKER = {"gen": 0, "front": 0, "retry": frozenset(), "load": "none", "att": (0,)}
 START = {
     "rst": ("none",), "rp": (("a",),), "rgen": (0,), "full": (0,), "tbl": ((0,),), "ref": (0, 0), "cached": ("none", "none"),
     "preempted": frozenset(), "owed": 0, "pipe": (NO_STEP,), "calm": False, "epoch": 0, "trk": (NO_TRACKER,), "nextJob": 1,
     "job": (NO_JOB,), "led": (NO_LED,), "known": frozenset(), "nohit": (False,), "stalled": False, "mute": False,
     "hooked": (0,), "polled": (0,), "fwd": (0,), "rk": ((NO_RK,),), "mem": ((("junk", 0), ("junk", 0)),), "dma": frozenset(),
-    "store": ({("a", 0): ("none", 0)},), "mark": 2 * ({"st": "none", "step": 0},),
+    "store": ({("a", 0): ("none", 0)},), "mark": (NO_MARK, NO_MARK),
 }  # fmt: skip
 WAITING = {**START, "rst": ("waiting",)}
 SENT = {**NO_STEP, "on": True, "req": 1, "wr": frozenset({Fun(block=1, hash="a")}), "jobs": frozenset({1})}
@@ -36,6 +37,7 @@ ADMITTED = {
     **START, "rst": ("running",), "rgen": (1,), "full": (1,), "tbl": ((1,),), "ref": (2, 0), "pipe": (SENT,), "nextJob": 2,
     "trk": ({**NO_TRACKER, "gen": 1, "front": 1},), "led": ({**NO_LED, "st": "live", "held": frozenset({1})},),
     "job": ({**NO_JOB, "kind": "store", "req": 1, "gen": 1, "items": frozenset({Fun(idx=1, block=1, hash="a")})},),
+    "mark": ({"st": "promised", "step": 1}, NO_MARK),
 }  # fmt: skip
 
 
@@ -77,7 +79,10 @@ def test_admission_leads_to_the_model_s_state(adapter):
         ),
         ({"led": ({**NO_LED, "st": "live", "held": frozenset({1}), "cop": frozenset({1})},)}, "who copied"),
         ({"rk": (({**NO_RK, "st": "queued"},),)}, "jobs of ranks"),
-        ({"rk": (({**NO_RK, "st": "held"},),)}, "jobs of ranks"),
+        ({"rk": (({**NO_RK, "st": "held"},),)}, "held by ranks"),
+        ({"rk": (({**NO_RK, "st": "refused"},),)}, "jobs of ranks"),
+        ({"mark": (NO_MARK, NO_MARK)}, "mark of block 1: promised, model none"),
+        ({"mark": ({"st": "confirmed", "step": 0}, NO_MARK)}, "mark of block 1: promised, model confirmed"),
         ({"rk": (({**NO_RK, "st": "ready"},),)}, "unread reports"),
         ({"store": ({("a", 0): ("a", 0)},)}, "found by a lookup"),
     ],

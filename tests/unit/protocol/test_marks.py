@@ -153,6 +153,7 @@ class TestBlocks:
         engine.hashed.add(unseen)
         engine.compute(engine.admit(1, 2, 3), 4)
         engine.compute(engine.admit(*right), 5)
+        assert engine.marks.view()[unseen] == "void"
         engine.step()
         assert engine.confirmed() == {*right, 5}
         assert engine.refusals == [(Cause.UNCONFIRMED, {unseen}), (Cause.UNCONFIRMED, {4})]
@@ -171,6 +172,12 @@ class TestBlocks:
             engine.save(writer, *blocks)
         assert engine.step() == [1, 3]
         assert engine.begin() == Verdicts([2], [1, 3])
+
+    def test_the_writer_decides_the_save_of_a_block_without_a_hash(self, engine):
+        engine.hashed.add(1)
+        engine.save(engine.admit(1), 2)
+        engine.save(engine.admit(), 3)
+        assert engine.step() == [1]
 
     def test_a_copy_fares_like_its_source(self, engine):
         engine.compute(engine.admit(), 1)

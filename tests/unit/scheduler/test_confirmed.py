@@ -347,7 +347,7 @@ def test_each_moved_hash_needs_its_own_copy(core, copied):
     assert [copy for copy in copies if is_cached(core, copy.dst_block_id)] == [copies[copied]]
 
 
-def test_a_refused_save_may_lose_its_hashes_and_each_evicted_block_is_counted(core):
+def test_a_refused_save_may_lose_its_hashes_and_each_evicted_block_is_counted(core, caplog):
     request = core.add(prompt=9)
     blocks = [core.pool.blocks[block] for block in core.tables["r"][0]]
     core.pool.cache_full_blocks(request, blocks, 0, 2, BLOCK, 0)
@@ -356,6 +356,7 @@ def test_a_refused_save_may_lose_its_hashes_and_each_evicted_block_is_counted(co
     core.step()
     core.side.apply_reports([ledgers.done(job)])
     assert (may_save(core, request), faults(core)) == ([False], {"unconfirmed blocks": 2})
+    assert "evicted from the local prefix cache" in caplog.text
 
 
 def test_a_changed_adapter_stops_only_the_saves_of_its_requests(core):
@@ -382,3 +383,31 @@ def test_nan_evicts_pinned_blocks_and_stops_a_request_that_has_only_hit_them(cor
     core.side.found_nan([(job.job_id, 0)])
     core.side.apply_reports([ledgers.done(job)])
     assert (is_cached(core, block), may_save(core, reader), faults(core)) == (False, [False], {"computed on NaN": 1})
+
+
+def test_each_nan_of_one_output_stops_its_own_request(core):
+    requests, jobs = [], []
+    for blocks in (1, 2, 3):
+        requests.append(core.add(str(blocks), prompt=blocks * BLOCK))
+        jobs += core.schedule(requests[-1], blocks * BLOCK)
+    core.step()
+    core.side.found_nan([(jobs[0].job_id, 0), (jobs[2].job_id, 0)])
+    assert may_save(core, *requests) == [False, True, False]
+
+
+@pytest.mark.parametrize("computed", [(0, 0), (0, 1), (1, 0)])
+def test_a_refused_reset_empties_the_cache_only_if_no_request_has_kv(core, computed):
+    block = core.cached_copy(0, BLOCK)
+    for name, tokens in zip("ab", computed, strict=True):
+        core.add(name, hit=tokens)
+    core.side.reset_refused()
+    assert is_cached(core, block) == any(computed)
+
+
+def test_the_refusals_in_the_plan_of_a_failed_step_are_told_again(core):
+    (job,) = core.schedule(core.add(), 6)
+    for _ in range(2):
+        core.in_flight.clear()
+        core.step()
+        core.schedule()
+        assert core.last_plan.cancelled == (job.job_id,)

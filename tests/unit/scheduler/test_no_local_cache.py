@@ -41,13 +41,15 @@ def test_a_window_is_saved_only_where_a_later_request_can_resume(prompt, fork, f
 
 
 @pytest.mark.parametrize("has_failed", [False, True])
-def test_nothing_is_saved_on_top_of_a_failed_step(has_failed):
+def test_nothing_is_saved_on_top_of_a_failed_step(has_failed, caplog):
     core = make_core()
     core.schedule(request := core.add(prompt=13), 1)
     if has_failed:
         core.in_flight.clear()
     assert [is_saved(core, request), is_saved(core, request)] == [not has_failed] * 2
+    assert core.side.confirmed.may_save(request) != has_failed
     assert faults(core) == ({"unconfirmed blocks": 1} if has_failed else {})
+    assert ("further blocks are not saved" in caplog.text) == has_failed
 
 
 @pytest.mark.parametrize("fate", ["arrived", "open", "failed"])
