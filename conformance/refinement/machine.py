@@ -85,7 +85,8 @@ def refusal(example: Counterexample) -> str:
     key_epoch: KeyEpoch = (lambda _: 0) if "KeyWithoutEpoch" in example.replaces else epoch_of_key
     start = example.steps[0][1]
     ledgers = LedgerAdapter(start, Bounds.read(example.cfg_text))
-    trace = Trace(ledgers, start, lambda adapter, state: differences(adapter, state, key_epoch))
+    # These mutants are not about marks, and `load-over-a-hit` removes a mark without an allocation.
+    trace = Trace(ledgers, start, lambda adapter, state: differences(adapter, state, key_epoch, marks=False))
     wrong = trace.follow(example.steps[1:])
     lies = any(
         name.startswith("HasPending") for name in example.replaces.values()

@@ -187,13 +187,13 @@ def _job(ledger: LedgerView, entry: OpenJobView) -> tuple[Any, ...]:
     return (job.kind.value, job.block_ids, job.hashes, entry.items, current)
 
 
-def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_key) -> list[str]:
+def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_key, *, marks: bool = True) -> list[str]:
     """Where kvledger's state differs from the model's."""
     model = model_view(state, key_epoch, adapter.coarse)
     side = adapter.side.view()
     code = code_view(adapter, side.ledger, model)
     if code == model:
-        return _wrong_marks(adapter, side.mark, state)
+        return _wrong_marks(adapter, side.mark, state) if marks else []
     pairs = [(f.name, getattr(code, f.name), getattr(model, f.name)) for f in dataclasses.fields(View)]
     return [_tell(name, mine, theirs) for name, mine, theirs in pairs if mine != theirs]
 
