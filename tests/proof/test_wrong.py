@@ -24,6 +24,8 @@ WRONG = {w["name"]: w for w in tomllib.loads((Path(__file__).parent / "wrong.tom
 (PROOF,) = obligations.load()
 SOURCE = tlc.find(f"{PROOF.module}.tla").read_text()
 SIZES = (1, 2, 3)
+BROKEN_RULES = ("start-without-verdict", "mark-survives-allocation", "base-not-checked")
+"""CI tries these wrong versions at each change, and the others nightly."""
 
 
 def changed(name: str) -> tuple[str, str]:
@@ -85,13 +87,22 @@ def broken(everything: Module) -> Callable[[str], Broken]:
     return find
 
 
-@pytest.mark.parametrize("name", WRONG)
-def test_a_wrong_version_is_refused_and_a_finite_instance_shows_why(broken, name, monkeypatch):
+def assert_refused(broken, name, monkeypatch):
     monkeypatch.setattr(solvers, "Z3_STEPS", 1_000_000)
     monkeypatch.setattr(solvers, "SEEDS", (0,))
     wrong = broken(name)
     assert not wrong.proved()
     assert wrong.shown
+
+
+@pytest.mark.parametrize("name", BROKEN_RULES)
+def test_the_proof_needs_each_rule_of_confirmation(broken, name, monkeypatch):
+    assert_refused(broken, name, monkeypatch)
+
+
+@pytest.mark.parametrize("name", [name for name in WRONG if name not in BROKEN_RULES])
+def test_a_wrong_version_is_refused_and_a_finite_instance_shows_why(broken, name, monkeypatch):
+    assert_refused(broken, name, monkeypatch)
 
 
 def test_the_page_tells_where_the_induction_breaks_without_each_conjunct():
