@@ -14,7 +14,9 @@ def media_of(encoder_cache: list[str]) -> OldMedia:
 
 
 def request_with(*identifiers: str):
-    return SimpleNamespace(mm_features=[SimpleNamespace(identifier=one) for one in identifiers])
+    return SimpleNamespace(
+        mm_features=[SimpleNamespace(identifier=one, mm_hash=one.rpartition(":")[2]) for one in identifiers]
+    )
 
 
 def old_ones(media: OldMedia) -> list[str]:
@@ -86,3 +88,14 @@ def test_an_update_of_adapters_does_not_outdate_what_was_encoded_after_a_reset()
     cache += ["cat", "a:cat"]
     media.outdate_adapters()
     assert old_ones(media) == ["a:cat"]
+
+
+@pytest.mark.parametrize(("mm_hash", "is_old"), [("content:cat", False), ("cat", True)])
+def test_a_colon_within_the_hash_is_no_sign_of_an_adapter(mm_hash, is_old):
+    media = media_of(cache := ["content:cat"])
+    media.outdate_adapters()
+    request = request_with("content:cat")
+    request.mm_features[0].mm_hash = mm_hash
+    assert media.are_in(request) == is_old
+    cache.clear()
+    assert not media.are_in(request)
