@@ -1,5 +1,6 @@
 """`vllm.general_plugins` entry point: makes the connector known under its own name in every vLLM process."""
 
+import contextlib
 import functools
 import logging
 import sys
@@ -14,7 +15,7 @@ def register() -> None:
     """Register the connector with vLLM's factory, once per process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
-    if NAME not in KVConnectorFactory._registry:  # noqa: SLF001 - vLLM offers no other question
+    with contextlib.suppress(ValueError):  # the name is registered already
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
     if "vllm.engine.arg_utils" in sys.modules:  # other processes start no engine, and need not import it
         _check_each_engine()
