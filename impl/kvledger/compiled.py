@@ -9,12 +9,10 @@ import ctypes
 class Compiled:
     """The function `name` of the source. It takes so many `arguments`, each an integer or an address, and returns nothing.
 
-    Several threads may call it at once, unless it `keeps_lock`. Making it raises if llvmlite does not work here.
+    Several threads may call it at once. Making it raises if llvmlite does not work here.
     """
 
-    def __init__(
-        self, source: str, name: str, arguments: int, cpu_features: str | None = None, *, keeps_lock: bool = False
-    ) -> None:
+    def __init__(self, source: str, name: str, arguments: int, cpu_features: str | None = None) -> None:
         from llvmlite import binding as llvm  # it takes a while, and it may be broken
 
         llvm.check_jit_execution()  # where executable memory is forbidden, LLVM reports nothing and the first call crashes
@@ -26,8 +24,7 @@ class Compiled:
         self._code = llvm.create_mcjit_compiler(llvm.parse_assembly(source, context), machine)
         self._code.finalize_object()
         context.detach()  # the process would crash if Python freed the context before the code
-        kind = ctypes.PYFUNCTYPE if keeps_lock else ctypes.CFUNCTYPE
-        signature = kind(None, *[ctypes.c_int64] * arguments)
+        signature = ctypes.CFUNCTYPE(None, *[ctypes.c_int64] * arguments)
         self.address: int = self._code.get_function_address(name)
         """For native callers. The code lasts as long as this object."""
         self._function = signature(self.address)

@@ -4,7 +4,6 @@ import gzip
 import itertools
 import json
 import re
-from unittest import mock
 
 import pytest
 from matplotlib.text import Text
@@ -15,7 +14,6 @@ from kvledger.cli.explain.words import LOAD_REMEDIES
 from kvledger.misses import records
 from kvledger.misses.analysis import STORE_LACKS_BLOCK
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.record import prefills
 from tests.support.commands import kvledger
 
 
@@ -81,14 +79,6 @@ def test_a_fork_compares_no_prompts_of_two_tenants(fleets):
         fleet.serve([5] * 12 + fleet.text(200), salt=salt)
     fleet.close()
     assert [line["prefill"].get("fork") for line in lines_of(fleet)] == [None] * 4 + [12] * 2
-
-
-def test_without_compiled_code_only_the_marks_are_missing(fleets, monkeypatch):
-    monkeypatch.setattr(prefills, "Marker", mock.Mock(side_effect=OSError))
-    monkeypatch.setattr(prefills, "logger", mock.Mock())
-    report = two_tenants(fleets(store_tokens=0)).explain()
-    assert [row["cause"] for row in report["causes"]] == ["evicted", "new"]
-    prefills.logger.warning.assert_called()
 
 
 @pytest.mark.parametrize(

@@ -1,9 +1,7 @@
 """Describes a request's prefill for `kvledger explain`. No token leaves the scheduler's thread."""
 
-import logging
 import math
 import time
-from array import array
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING
 
@@ -14,16 +12,13 @@ from kvledger.identity.adapters import Adapters
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.record.forks import Forks
 from kvledger.scheduler.record.ids import HASH_BYTES, Ids, joined
-from kvledger.scheduler.record.marks import Marker, marks_of
+from kvledger.scheduler.record.marks import Windows, choose_windows, marks_of
 from kvledger.scheduler.sources import Sources
 from kvledger.sizing.format import FINE_TOKENS, WINDOW, Prefill
 from kvledger.sizing.trace import ID_BYTES
-from kvledger.vllm_glue import reach
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
-
-logger = logging.getLogger(__name__)
 
 FORKS_PER_WRITE = 16
 """A frequent change shows in a few requests, too."""
@@ -41,7 +36,7 @@ class Noted(Struct, gc=False):
     adapter: str
     salt: str | None
     fine_hashes: bytes
-    windows: "array[int]"
+    windows: Windows
 
 
 class Prefills:
@@ -56,15 +51,6 @@ class Prefills:
         self._store_block = plan.order.tokens if plan.slides else 0
         self._forks = Forks()
         self._forks_left = FORKS_PER_WRITE
-        self._marker: Marker | None = None
-        try:
-            self._marker = Marker()
-        except Exception as error:  # noqa: BLE001 - the other causes need no marks
-            logger.warning(
-                "kvledger: the request record gets no marks (%r), so `kvledger explain` will count changed prompts as new text; "
-                "install llvmlite again, or allow executable memory",
-                error,
-            )
 
     def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes], key: bytes) -> Noted:
         """For the scheduler's thread, at the request's end."""
@@ -75,8 +61,7 @@ class Prefills:
         step = self._fine_hashes
         first_fine = hit // self._fine_tokens or 1
         fine_hashes = joined(hashes[first_fine * step - 1 :: step])
-        first = max(0, hit - WINDOW + 1)
-        windows = self._marker.windows(reach.token_storage(request), first, key) if self._marker else array("Q")
+        windows = choose_windows(request.all_token_ids, max(0, hit - WINDOW + 1), key)
         fork = None
         if self._forks_left > 0:
             self._forks_left -= 1
