@@ -24,6 +24,7 @@ from conformance.tla.value import rows
 from kvledger.protocol import Abandoned, Copied, RankLedger, RankView, Report, Result, StepPlan
 from kvledger.scheduler import build
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.vllm_glue.engine import Engine
 
 
 class TourRank(RankLedger):
@@ -57,13 +58,13 @@ class LedgerAdapter(Adapter):
             ledger=self.ledger,
             lookups=self.objects,  # type: ignore[arg-type]
             may_save=True,
+            engine=Engine(),
             recorder=None,
             clock=lambda: self.now,
             recheck_s=0.0,  # at each admission, as in the model
         )
-        self.side.hears_of_outputs = True
         self.side.blocks.bind(self.pool)
-        self.side.blocks.tables = lambda request_id: [self.tables.get(request_id, [])]
+        self.side.bind_tables(lambda request_id: [self.tables.get(request_id, [])])
         self.rank = [TourRank(rank=k, stuck_after_s=NEVER_S, quarantine_s=NEVER_S) for k in range(self.ranks)]
         self.outputs: list[tuple[list[Report], list[Copied], list[Abandoned]]] = []
         """What the ranks say with each step in flight."""

@@ -34,11 +34,10 @@ from kvledger.observe import metrics
 from kvledger.observe.stats import LedgerPromMetrics, LedgerStats, Summary
 from kvledger.plugin import share_vllm_logging
 from kvledger.refusals import check_before_weights
-from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import check_hosts, decide_in, is_decided_here, settings_here
 from kvledger.sides import WITHOUT_STORE, Sides
-from kvledger.vllm_glue import compat, reach
+from kvledger.vllm_glue import compat, reach, writes
 from kvledger.worker.side import RankSide, StepResults
 
 if TYPE_CHECKING:
@@ -82,7 +81,6 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         share_vllm_logging()
         self._sides = Sides(self.parts, vllm_config, kv_cache_config, is_scheduler=role is KVConnectorRole.SCHEDULER)
         self._before_the_forward = reach.handled_exception()
-        self._hears_of_steps = False
         # What the rank has handed out, and vLLM has not asked for yet.
         self._failed_loads: set[str] = set()
         self._bad_blocks: set[int] = set()
@@ -161,9 +159,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         check_before_weights(vllm_config, own, settings_here(own.kv_connector_extra_config, os.environ))
         model = vllm_config.model_config
         if model.is_encoder_decoder and own is vllm_config.kv_transfer_config:
-            vllm_config.kv_transfer_config = (
-                None  # vLLM's scheduler would fail, even with a connector that does nothing
-            )
+            writes.remove_connector(vllm_config)  # vLLM's scheduler would fail, even with a connector that does nothing
             cause = "vLLM allows no KV connector with an encoder-decoder model"
             logger.warning(WITHOUT_STORE, UnsupportedError("model", model.model, cause))
 
@@ -194,15 +190,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if self._sides.obstacle:
             return
         super().bind_kv_cache_manager(kv_cache_manager)
-        self._sides.bind_manager(self.scheduler_side, kv_cache_manager)
-        if not self._hears_of_steps and (scheduler := reach.scheduler()) is not None:
-            reach.on_step_output(scheduler, self.scheduler_side.step_ended)
-            self._hears_of_steps = True
-            self.scheduler_side.early_loads = EarlyLoads(
-                is_alone=reach.is_only_connector(scheduler, self),
-                defers_frees=reach.defers_frees(scheduler),
-                has_one_stage=self._vllm_config.parallel_config.pipeline_parallel_size == 1,
-            )
+        self._sides.engine.bind(kv_cache_manager, self)
+        self._sides.observe_cache(self.scheduler_side, kv_cache_manager)
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
         if self._sides.obstacle:
@@ -228,7 +217,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if self._sides.obstacle:
             return
         self.scheduler_side.admitted(request, num_external_tokens)
-        reach.count_only_loaded_tokens(request)
+        writes.count_only_loaded_tokens(request)
 
     def get_external_cache_hit_sources(self, request: "Request", num_external_tokens: int) -> dict[CacheHitSource, int]:
         sources = self.scheduler_side.observer.hit_sources(request.request_id)
@@ -249,8 +238,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         side = self.scheduler_side
         if connector_output.kv_connector_stats is not None:
             self._sides.exporter.add(connector_output.kv_connector_stats)
-        if not self._hears_of_steps:  # a program calls the hooks without vLLM's scheduler
-            side.step_ended()
+        self._sides.engine.reports_arrived()
         side.loads_ended(
             connector_output.finished_recving or (),
             connector_output.failed_recving or (),

@@ -1,14 +1,14 @@
 """`vllm.general_plugins` entry point: makes the connector known under its own name in every vLLM process."""
 
 import contextlib
-import functools
 import logging
 import sys
 from typing import Any
 
-__all__ = ["NAME", "register"]
+from kvledger.settings import NAME
+from kvledger.vllm_glue.front_end import on_engine_config
 
-NAME = "MooncakeLedgerConnector"
+__all__ = ["NAME", "register"]
 
 
 def register() -> None:
@@ -18,28 +18,12 @@ def register() -> None:
     with contextlib.suppress(ValueError):  # the name is registered already
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
     if "vllm.engine.arg_utils" in sys.modules:  # other processes start no engine, and need not import it
-        _check_each_engine()
+        on_engine_config(_check_engine)
 
 
-@functools.cache
-def _check_each_engine() -> None:
-    """Let the connector see vLLM's finished configuration, in the process that starts an engine.
-
-    vLLM has no hook for this, and builds connectors only after the weights have loaded. But `vllm serve` and `LLM` both load
-    plugins, and then call `create_engine_config`.
-    """
-    from vllm.engine.arg_utils import EngineArgs
-
-    create = EngineArgs.create_engine_config
-
-    @functools.wraps(create)
-    def create_and_check(*args: Any, **kwargs: Any) -> Any:
-        vllm_config = create(*args, **kwargs)
-        for connector, own in _own_connectors(vllm_config.kv_transfer_config):
-            connector.check_engine(vllm_config, own)
-        return vllm_config
-
-    EngineArgs.create_engine_config = create_and_check
+def _check_engine(vllm_config: Any) -> None:
+    for connector, own in _own_connectors(vllm_config.kv_transfer_config):
+        connector.check_engine(vllm_config, own)
 
 
 def _own_connectors(transfer: Any) -> list[tuple[Any, Any]]:

@@ -38,7 +38,7 @@ from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.refusals import check_hits_are_right, moves_nothing
-from kvledger.scheduler.build import bind_engine, bind_manager, make_scheduler_side
+from kvledger.scheduler.build import make_scheduler_side, observe_cache
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
@@ -46,6 +46,7 @@ from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat, reach
+from kvledger.vllm_glue.engine import Engine, Facts
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
 from kvledger.worker.side import RankSide
@@ -108,14 +109,15 @@ class Sides:
         self._vllm_config = vllm_config
         self._kv_cache_config = kv_cache_config
         self._is_scheduler = is_scheduler
-        self._engine_core = reach.engine_core() if is_scheduler else None
+        core = reach.engine_core() if is_scheduler else None
+        self.engine = Engine(Facts.of(vllm_config), core) if is_scheduler else Engine()
         self._facts: dict[str, Any] = {}
         self._heads: Heads | None = None
         self._kv_caches: dict[str, torch.Tensor] | None = None
         self._lines = StartLines(_server_id(vllm_config))
         with self._lines.once():
             self._read_settings()
-            owner = (vllm_config.instance_id, id(self._engine_core)) if is_scheduler else _rank_id(vllm_config)
+            owner = (vllm_config.instance_id, id(core)) if is_scheduler else _rank_id(vllm_config)
             self._number = next(number for number in itertools.count() if (owner, number) not in _OPEN)
             self._address = owner, self._number
             _OPEN[self._address] = self
@@ -126,8 +128,6 @@ class Sides:
             except BaseException:
                 self.close()
                 raise
-            finally:
-                self._engine_core = None  # a cycle would keep the model in memory after the engine's end
 
     def _read_settings(self) -> None:
         check_vllm(vllm.__version__)
@@ -164,7 +164,7 @@ class Sides:
         if self._is_scheduler:
             self.check_ranks(self._ask_ranks("adopt", self._facts))
             self._size_store(given)
-            self._build_scheduler(self._engine_core)
+            self.scheduler = self._make_scheduler()
         else:
             self.rank = self._make_rank()
 
@@ -194,9 +194,9 @@ class Sides:
 
     def _ask_ranks(self, method: str, *arguments: object) -> list[Any]:
         """What this method returns in each rank. Empty in a rank, and without vLLM's engine. Raises a rank's obstacle."""
-        if self._engine_core is None:
+        if not self.engine.has_core:
             return []
-        answers = reach.ask_ranks(self._engine_core, call_rank, (self._number, method, *arguments), RANK_CALL_LIMIT_S)
+        answers = self.engine.ask_ranks(call_rank, (self._number, method, *arguments), RANK_CALL_LIMIT_S)
         for _, obstacle in answers:
             if obstacle is not None and self.obstacle is None:
                 raise obstacle
@@ -279,20 +279,19 @@ class Sides:
         sized = dataclasses.replace(given, global_segment_size=self.attachment.segment_bytes)
         self.settings = dataclasses.replace(self.settings, max_kept_bytes=sized.kept_bytes)
 
-    def _build_scheduler(self, engine_core: object) -> None:
+    def _make_scheduler(self) -> SchedulerSide:
         parts = self._parts
-        self.scheduler = make_scheduler_side(
+        return make_scheduler_side(
             self._vllm_config,
             self.settings,
             self._plan,
             self.keys,
+            engine=self.engine,
             side_class=parts.scheduler_side,
             connect=parts.connect_store,
             clock=parts.clock or running_time,
             attachment=parts.local_store,
         )
-        self.scheduler.hears_of_outputs = True
-        bind_engine(self.scheduler, self._vllm_config, engine_core)
 
     def _make_rank(self) -> RankSide:
         parts = self._parts
@@ -313,8 +312,8 @@ class Sides:
         """For each stored cache group, how many ranks count as copies."""
         return tuple(group.replicas for group in self._plan.groups)
 
-    def bind_manager(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
-        bind_manager(side, manager, self.settings, self._plan, self.attachment)
+    def observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
+        observe_cache(side, manager, self.settings, self._plan, self.attachment)
         if side.meter.on:
             self.exporter.start(side.observer.faults)
 

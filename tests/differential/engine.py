@@ -22,11 +22,12 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from harness.audit import store_client
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.scheduler.build import bind_engine
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.sides import call_rank
 from kvledger_conformance.engine import compat
-from kvledger_conformance.engine.core import AsyncCore, Workers
+from kvledger_conformance.engine.core import Workers
 from tests.differential.workloads import FORGETFUL, LONGEST, RESET, RESET_RUNNING
+from tests.support.cores import EarlyCore
 from tests.support.limits import HANG_S
 from tests.support.workers import Worker
 
@@ -106,18 +107,23 @@ class Engine(BenchEngine):
         self._lookup_s = setup.lookup_s
         self._step_s, self._token_s = STEP_S, TOKEN_S
         parts = Parts(clock=self.clock)
+
+        def make_scheduler():
+            BenchEngine.__init__(self, side, setup.shape, memory=_memory)
+            return self.scheduler
+
+        core = EarlyCore(_with_weights(Workers(self._launch)))
         with (
             mock.patch.object(MooncakeLedgerConnector, "parts", parts),
             mock.patch("bench.engine.TimedConnector.parts", parts),
         ):
-            super().__init__(side, setup.shape, memory=_memory)
+            core.start(make_scheduler)
         self.on_step = _ignore
         """Hears of each step, with the times at which the GPU begins and ends the step."""
-        self.core = AsyncCore(self.scheduler.vllm_config, self.scheduler, Workers(self._launch))
+        self.core = core
         if setup.depth == 1:
             self.core.batch_queue = None
         if side == KVLEDGER:
-            bind_engine(self.connector.scheduler_side, self.scheduler.vllm_config, _with_weights(self.core))
             self._time_lookups(self.connector.scheduler_side._lookups, setup.lookup_s)
 
     def _time_lookups(self, service, lookup_s):
@@ -224,11 +230,15 @@ def _ignore(*_arguments):
     pass
 
 
-def _with_weights(core):
+def _with_weights(executor):
     """kvledger reads a rank's weights at the start, and after each reset."""
     worker = Worker()
-    core.model_executor.collective_rpc = lambda question, _timeout, arguments, *_: [question(worker, *arguments)]
-    return core
+
+    def ask(question, _timeout, arguments, *_):
+        return [] if question is call_rank else [question(worker, *arguments)]
+
+    executor.collective_rpc = ask
+    return executor
 
 
 def _memory(shape):

@@ -12,11 +12,11 @@ from vllm.v1.executor import abstract
 from vllm.v1.request import Request
 from vllm.v1.serial_utils import run_method
 
-from kvledger.scheduler.build import watch_engine
 from tests.generated.story import TENSOR_ADAPTER, Finding
 from tests.published.engine import Engine, child_of
 from tests.published.runner import Weights
 from tests.support import workers
+from tests.support.cores import give_core
 
 CHECKPOINTS = {"start": 0, "first": 1, "second": 2}
 """What each checkpoint adds to all parameters of the start."""
@@ -166,7 +166,7 @@ class Core(EngineCoreProc):
         self._start_checksum = self._model_checksum()
         if is_packed:
             self.workers[-1].pack()
-        watch_engine(child_of(self.scheduler.connector).scheduler_side, self.vllm_config, self)
+        give_core(child_of(self.scheduler.connector).scheduler_side, self)
 
     @property
     def run_busy_loop(self) -> None:

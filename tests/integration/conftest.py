@@ -1,6 +1,7 @@
 """A real store, and ranks and engines on it."""
 
 import contextlib
+import copy
 import os
 from collections.abc import Iterator
 
@@ -73,3 +74,17 @@ def start_store(tmp_path, monkeypatch):
             return store
 
         yield start
+
+
+@pytest.fixture
+def without_prefix_cache(monkeypatch):
+    from kvledger_conformance.engine import compat
+
+    def without_cache(shape):
+        config = copy.copy(base_config(shape))
+        config.cache_config = copy.copy(config.cache_config)
+        config.cache_config.enable_prefix_caching = False
+        return config
+
+    base_config = compat._base_config
+    monkeypatch.setattr(compat, "_base_config", without_cache)

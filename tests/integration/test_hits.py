@@ -1,10 +1,7 @@
 """Hits behind vLLM's real scheduler: asked for on arrival, loaded once for everybody, declined where computing is faster."""
 
-import copy
-
 import pytest
 
-from kvledger_conformance.engine import compat
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
@@ -83,17 +80,8 @@ class TestSharing:
         assert (warm.connector.snapshot()["loads_accepted"], warm.connector.snapshot()["hit_tokens"]) == (1, HIT)
         warm.assert_right()
 
-    def test_it_does_not_wait_without_a_local_prefix_cache(self, engines, monkeypatch):
+    def test_it_does_not_wait_without_a_local_prefix_cache(self, engines, without_prefix_cache):
         """The first request's blocks would be of no use to the second request."""
-
-        def without_cache(shape):
-            config = copy.copy(base_config(shape))
-            config.cache_config = copy.copy(config.cache_config)
-            config.cache_config.enable_prefix_caching = False
-            return config
-
-        base_config = compat._base_config
-        monkeypatch.setattr(compat, "_base_config", without_cache)
         engine = engines(shared_load_wait_s=10 * HANG_S)
         engine.serve("a", PROMPT)
         gate = hold(engine.clients["rank0"], "get", call=1)

@@ -1,7 +1,7 @@
 """A hit beside later requests, behind vLLM's scheduler. The tests count steps."""
 
 import random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from vllm import SamplingParams
@@ -9,8 +9,10 @@ from vllm.v1.request import Request
 
 from harness.faults import Fault, Gate
 from kvledger.mooncake.codes import Code
+from kvledger.scheduler.lookup.hits import STOP, Hits
 from tests.integration.test_folder import hanging
 from tests.support.fleets import random_prompt
+from tests.support.late_sibling import TWO_KVLEDGERS
 from tests.support.limits import HANG_S
 
 SIZES = {"num_blocks": 257, "max_model_len": 256, "max_num_batched_tokens": 32}
@@ -164,3 +166,11 @@ def test_a_disk_that_has_not_proved_fast_holds_nobody_back(engines, folder, monk
         steps(engine, 1)
         assert (engine.connector.snapshot()["loads_accepted"], request.num_computed_tokens > 0) == (1, True)
     engine.assert_right()
+
+
+def test_the_queue_goes_on_after_two_kvledgers_have_stopped_it_in_one_step(engines):
+    engine = engines(**TWO_KVLEDGERS)
+    add(engine, "short", [1, 2])
+    with patch.object(Hits, "match", return_value=STOP):
+        assert not engine.step().num_scheduled_tokens
+    assert engine.step().num_scheduled_tokens == {"short": 2}

@@ -9,7 +9,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.scheduler import receipts
 from kvledger.scheduler.lookup.load_cost import LoadCost
 from kvledger_conformance.engine.compat import STATE
-from tests.support.late_sibling import BESIDE_LATE_SIBLING, LateSibling
+from tests.support.late_sibling import BESIDE_LATE_SIBLING, TWO_KVLEDGERS, LateSibling
 from tests.support.live import PROMPT
 from tests.support.ranks import hold
 
@@ -186,13 +186,9 @@ def test_a_sibling_keeps_its_parameters_even_if_it_returns_those_of_the_request(
 
 
 def test_of_two_kvledgers_in_one_engine_the_first_gives_the_receipt(engines):
-    def twice(settings):
-        _, ours = BESIDE_LATE_SIBLING["around"](settings)["connectors"]
-        empty = ours | {"kv_connector_extra_config": settings | {"cache_prefix": "empty"}}
-        return {"connectors": [empty, ours]}
 
     engines().serve("writer", PROMPT)
-    receipt = Front(engines(**BESIDE_LATE_SIBLING | {"around": twice})).ask(PROMPT)
+    receipt = Front(engines(**TWO_KVLEDGERS)).ask(PROMPT)
     assert (receipt["from_other_connector"], receipt["reason"]) == (16, "full_hit")
 
 

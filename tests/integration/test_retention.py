@@ -244,7 +244,7 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
     new = serve(engine, [1, *PROMPT], "1h")
     wait_until(lambda: "keep not renewed" in faults(engine))
     engine.clients["lookup"].clear()
-    wait_until(lambda: len(engine.connector.scheduler_side._retention._renewer._leases.found) == 5)
+    wait_until(lambda: len(engine.connector.scheduler_side._upkeep.retention._renewer._leases.found) == 5)
     evict(old)
     assert stored(engine) == new
 
@@ -252,7 +252,7 @@ def test_a_reset_ends_the_keeping_and_an_outage_does_not(engines, evict):
 def test_an_idle_engine_gives_way_if_leases_fill_the_store(engines, evict, skipped):
     engine, others = engines(), []
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
-    client, thread = engine.clients["rank0"], engine.connector.scheduler_side._retention._renewer
+    client, thread = engine.clients["rank0"], engine.connector.scheduler_side._upkeep.retention._renewer
     wait_until(lambda: len(thread._leases.found) == 10)
 
     def fill_and_lease() -> bool:

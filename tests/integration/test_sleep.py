@@ -59,7 +59,8 @@ def test_what_is_stored_and_loaded_after_a_sleep_is_right(make, mode):
 
 
 def waits_before_resets(engine):
-    EmptySteps(engine.core).before_resets(engine.connector.scheduler_side.holds_blocks)
+    events = engine.connector.scheduler_side._engine._events._replace(needs_step=lambda: False)
+    EmptySteps(engine.core, [events], steps_in_flight=2, steps_alone=True)
     return engine
 
 

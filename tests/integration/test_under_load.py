@@ -10,6 +10,7 @@ from harness.cluster import running_cluster
 from kvledger.errors import ProtocolError
 from kvledger.mooncake.placement import read_segments
 from kvledger.observe.readings import JobTimes
+from kvledger.scheduler.accounts import Accounts
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.placement_hints import PlacementHints
 from kvledger.scheduler.retention.requests import Retention
@@ -99,6 +100,7 @@ def test_a_prompt_may_be_the_beginning_of_an_earlier_prompt(engines, window):
 
 HINTS = [(PlacementHints, "choose"), (Retention, "arrived"), (Retention, "settled"), (Retention, "finished")]
 HINTS += [(JobTimes, "begin"), (JobTimes, "end"), (Hits, "match"), (Hits, "new_step")]
+HINTS += [(Accounts, event) for event in ("offered", "admitted", "scheduled", "receipt", "ended")]
 
 
 def raising(error):

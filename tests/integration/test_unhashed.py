@@ -4,6 +4,7 @@ import contextlib
 import gc
 import weakref
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from vllm import SamplingParams
@@ -14,7 +15,8 @@ from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import Fault
 from kvledger.mooncake.codes import Code
-from kvledger.vllm_glue import reach
+from kvledger.vllm_glue import patches
+from tests.support.cores import give_core
 from tests.support.live import PROMPT
 from tests.unit.identity.engines import make_adapter
 
@@ -94,10 +96,10 @@ class NoRanks:
 
 def core_of(engine):
     """vLLM's EngineCore, watched as at a real start."""
-    core, changes = object.__new__(EngineCore), engine.connector.scheduler_side.changes
+    core = engine.watched_core = object.__new__(EngineCore)
+    core.scheduler = engine.scheduler
     core.model_executor, core._weight_version = NoRanks(), "default"
-    changes.started(SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2)))
-    reach.on_rank_call(core, changes.ranks_called)
+    give_core(engine.connector.scheduler_side, core, adapters=SimpleNamespace(max_cpu_loras=2))
     return core
 
 
@@ -159,7 +161,8 @@ def test_new_weights_under_a_cache_in_use_stop_the_stores(engines):
 def test_watching_does_not_keep_the_executor_and_its_model_alive():
     core, calls = SimpleNamespace(model_executor=NoRanks()), []
     for child in "ab":  # two connectors under MultiConnector
-        reach.on_rank_call(core, lambda *_, child=child: calls.append(child))
+        events = mock.Mock(after_rank_call=lambda *_, child=child: calls.append(child))
+        patches.listen(core.model_executor, patches.on_rank_call, events)
     core.model_executor.collective_rpc("sleep")
     executor = weakref.ref(core.model_executor)
     gc.disable()

@@ -116,8 +116,9 @@ def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:
     for name in model.initial:
         first = model.state(name)
         vllm.go_to(first)
-        epochs = Epochs("run" * first["run"], vllm.version, Faults(""), fixed=first["fixed"], outdate=vllm.outdate)
-        epochs.started(vllm)
+        epochs = Epochs(
+            "run" * first["run"], vllm.version, Faults(""), vllm, fixed=first["fixed"], outdate=vllm.outdate
+        )
         engines[name] = Engine(epochs)
     waiting = deque(engines)
     while waiting:

@@ -104,8 +104,13 @@ class StartingCore:
 
     def build_scheduler(self, **arguments: Any) -> Any:
         """The ranks have no weights to follow. A test that needs some gives the scheduler side a core of its own."""
-        bind = sides.bind_engine
-        with mock.patch.object(sides, "bind_engine", lambda side, config, _core: bind(side, config, None)):
+        make = sides.Sides._make_scheduler
+
+        def make_without_core(starting: sides.Sides) -> Any:
+            starting.engine = sides.Engine(starting.engine.facts)
+            return make(starting)
+
+        with mock.patch.object(sides.Sides, "_make_scheduler", make_without_core):
             return arguments["vllm_config"].scheduler_config.get_scheduler_cls()(**arguments)
 
 

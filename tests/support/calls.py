@@ -6,7 +6,7 @@ from typing import Any
 
 from vllm.v1.executor import abstract
 
-from kvledger.scheduler.build import watch_engine
+from tests.support.cores import give_core
 from tests.support.live import LiveEngine
 
 
@@ -50,8 +50,6 @@ def with_calls(engine: LiveEngine, workers: Sequence[Any] = (), *, max_loras: in
     """
     engine.core.model_executor = Executor(engine, workers)
     engine.core.mm_receiver_cache = None
-    sizes = {"tensor_parallel_size": len(workers) or 1, "pipeline_parallel_size": 1, "prefill_context_parallel_size": 1}
     adapters = SimpleNamespace(max_loras=max_loras, max_cpu_loras=max_loras)
-    config = SimpleNamespace(parallel_config=SimpleNamespace(**sizes), lora_config=adapters)
-    watch_engine(engine.connector.scheduler_side, config, engine.core)
+    give_core(engine.connector.scheduler_side, engine.core, ranks=len(workers) or 1, adapters=adapters)
     return engine

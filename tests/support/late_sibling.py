@@ -55,3 +55,13 @@ def _settings(ours):
 
 BESIDE_LATE_SIBLING = {"connector": WithLateSibling, "around": _settings, "load_failures": "recompute"}
 """Arguments of `live_engine`."""
+
+
+def _twice(settings):
+    _, ours = _settings(settings)["connectors"]
+    empty = ours | {"kv_connector_extra_config": settings | {"cache_prefix": f"other-{settings['cache_prefix']}"}}
+    return {"connectors": [empty, ours]}
+
+
+TWO_KVLEDGERS = BESIDE_LATE_SIBLING | {"around": _twice}
+"""The first has another `cache_prefix`."""

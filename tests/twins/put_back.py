@@ -6,7 +6,6 @@ from unittest import mock
 
 from kvledger import sides
 from kvledger.identity import ranks
-from kvledger.identity.changes import Changes
 from kvledger.protocol import NO_BLOCK
 from kvledger.protocol.grades import UNKNOWN_WEIGHTS, WeightGrades
 from kvledger.protocol.marks import Marks
@@ -17,7 +16,9 @@ from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.vllm_glue import reach
+from kvledger.scheduler.weights import Weights
+from kvledger.vllm_glue import writes
+from kvledger.vllm_glue.engine import Engine
 from kvledger.worker.memory.nan_check import NanCheck
 
 
@@ -34,7 +35,7 @@ def aborted_load():
         finished(self, request)
 
     finished = SchedulerSide.finished
-    with mock.patch.object(SchedulerSide, "finished", note_finish), mock.patch.object(reach, "uncount_loaded_answer"):
+    with mock.patch.object(SchedulerSide, "finished", note_finish), mock.patch.object(writes, "uncount_loaded_answer"):
         yield
 
 
@@ -105,7 +106,13 @@ def superseded_first():
 
 def early_load():
     """The loads of a kv_producer run beside the previous step, although vLLM frees that step's blocks at once."""
-    return mock.patch.object(reach, "defers_frees", return_value=True)
+    bind = Engine.bind
+
+    def bind_and_assume(self, *arguments):
+        bind(self, *arguments)
+        self.facts = dataclasses.replace(self.facts, defers_frees=True)
+
+    return mock.patch.object(Engine, "bind", bind_and_assume)
 
 
 def early_free():
@@ -121,7 +128,7 @@ def first_rank_only():
 
 def unseen_reset():
     """Nobody reads the weights after a reset that spares the connector."""
-    return mock.patch.object(Changes, "hint")
+    return mock.patch.object(Weights, "hint")
 
 
 def trusted_code():
@@ -187,7 +194,7 @@ def read_in_sleep():
     with (
         mock.patch.object(SchedulerSide, "arrived", read_first),
         mock.patch.object(ranks.Ranks, "called"),
-        mock.patch.object(reach, "are_weights_asleep", return_value=False),
+        mock.patch.object(Engine, "are_weights_asleep", return_value=False),
     ):
         yield
 

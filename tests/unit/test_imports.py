@@ -147,3 +147,17 @@ def test_no_two_folders_import_each_other() -> None:
     assert "kvledger.mooncake" in graph["kvledger.local_store"]
     assert "kvledger.worker.memory" in graph["kvledger.worker.transfer"]
     assert {node for node in cycles(graph) if PACKAGE.parent.joinpath(*node.split(".")).is_dir()} == set()
+
+
+def test_the_files_and_folders_of_the_scheduler_side_have_an_order() -> None:
+    """Imports in functions, for types, and of a whole module count, too."""
+    graph: dict[str, set[str]] = {}
+    for path in (PACKAGE / "scheduler").rglob("*.py"):
+        own = path.relative_to(PACKAGE.parent).with_suffix("").parts
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
+            for alias in node.names if isinstance(node, ast.ImportFrom) else ():
+                used = (*node.module.split("."), alias.name)
+                depth = 4 if used[:3] == own[:3] else 3
+                graph.setdefault(".".join(own[:depth]), set()).add(".".join(used[:depth]))
+    assert "kvledger.scheduler.receipts" in graph["kvledger.scheduler.upkeep"]
+    assert cycles(graph) == set()

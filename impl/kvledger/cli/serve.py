@@ -40,6 +40,7 @@ from kvledger.mooncake.host.memory import memory_available
 from kvledger.plugin import NAME
 from kvledger.settings.place import check_hosts, decided, settings_here
 from kvledger.settings.secret_text import without_secrets
+from kvledger.vllm_glue.front_end import before_the_server, filter_config_files
 
 OPTION = "--kv-transfer-config"
 _FILE = "--config"
@@ -196,7 +197,7 @@ def run_server(arguments: list[str], adjust: Callable[[Any], None] | None = None
     from vllm import AsyncEngineArgs
 
     server = importlib.import_module(SERVER)
-    _skip_ours_in_files(server.FlexibleArgumentParser)
+    filter_config_files(server.FlexibleArgumentParser, _without_ours)
     [command] = server.cmd_init()
     with without_warnings():
         parser = command.subparser_init(server.FlexibleArgumentParser(prog="vllm").add_subparsers())
@@ -213,7 +214,7 @@ def run_server(arguments: list[str], adjust: Callable[[Any], None] | None = None
     _refuse_if_wrong(model_is_known(options.model, engine_args))
     arguments = [*arguments, *_needed_on_cpu(engine_args)]
     if adjust is not None:
-        _before_the_server(type(command), adjust)
+        before_the_server(type(command), adjust)
     sys.argv = ["vllm", "serve", *arguments]
     try:
         if any(importlib.metadata.distributions(name="vllm")):
@@ -223,17 +224,6 @@ def run_server(arguments: list[str], adjust: Callable[[Any], None] | None = None
     except ConfigError as error:  # from `refusals.py`, which needs vLLM's finished configuration
         _say(f"wrong {error}")
         raise SystemExit(1) from error
-
-
-def _before_the_server(command_class: Any, adjust: Callable[[Any], None]) -> None:
-    """vLLM's command parses the arguments once more, so only its sub-command sees the options that count."""
-    start_server = command_class.cmd
-
-    def adjust_and_start(options: Any) -> None:
-        adjust(options)
-        start_server(options)
-
-    command_class.cmd = staticmethod(adjust_and_start)
 
 
 def _run_vllm_cpu(command: Any, options: Any) -> None:
@@ -247,22 +237,14 @@ def _run_vllm_cpu(command: Any, options: Any) -> None:
     command.cmd(options)
 
 
-def _skip_ours_in_files(parser_class: Any) -> None:
-    """From now on, vLLM skips what a file of arguments says about the connector.
-
-    `split_arguments` has read that, and vLLM would let a dotted key of the file replace the whole configuration.
-    """
-    read = parser_class.load_config_file
-
-    def without_ours(parser: Any, path: str) -> list[str]:
-        others, skips = [], False
-        for argument in read(parser, path):
-            skips = _is_ours(argument) if argument.startswith("--") else skips
-            if not skips:
-                others.append(argument)
-        return others
-
-    parser_class.load_config_file = without_ours
+def _without_ours(arguments_of_file: list[str]) -> list[str]:
+    """`split_arguments` has read these, and vLLM would let a dotted key of the file replace the whole configuration."""
+    others, skips = [], False
+    for argument in arguments_of_file:
+        skips = _is_ours(argument) if argument.startswith("--") else skips
+        if not skips:
+            others.append(argument)
+    return others
 
 
 def _needed_on_cpu(engine_args: Any) -> list[str]:

@@ -8,11 +8,10 @@ if TYPE_CHECKING:
 
 
 class OldMedia:
-    """An item is old until it has left vLLM's encoder cache."""
+    """An item is old until it has left vLLM's encoder cache. `encoded` gives the identifiers in that cache."""
 
-    def __init__(self) -> None:
-        self.encoded: Callable[[], Collection[str]] = tuple
-        """The identifiers in that cache."""
+    def __init__(self, encoded: Callable[[], Collection[str]]) -> None:
+        self.encoded = encoded
         self._old: set[str] = set()
         self._old_if_adapted: set[str] = set()
 

@@ -2,7 +2,6 @@
 
 import logging
 import secrets
-import weakref
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple, TypeVar
 
@@ -10,7 +9,7 @@ from kvledger.clock import real_time
 from kvledger.identity.rank_calls import is_empty_method, wakes_weights
 from kvledger.identity.rank_weights import AdapterDigests, Reading, read_adapters, read_weights
 from kvledger.keys import fingerprint
-from kvledger.vllm_glue import reach
+from kvledger.vllm_glue.engine import Engine
 
 logger = logging.getLogger(__name__)
 
@@ -50,17 +49,19 @@ def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, 
 
 
 class Ranks:
-    """The `count` ranks of vLLM's EngineCore `core`. No method raises: `obstacle` says why a reading is None or incomplete."""
+    """No method raises: `obstacle` says why a reading is None or incomplete."""
 
-    def __init__(self, core: Any, count: int = 1) -> None:
+    def __init__(self, engine: Engine) -> None:
         self.at_start: Content | None = None
-        self.obstacle = "kvledger runs without vLLM's engine" if core is None else "read_weights is false"
-        self._core = None if core is None else weakref.proxy(core)
-        self._count = count
+        self.obstacle = "read_weights is false" if engine.has_core else "kvledger runs without vLLM's engine"
+        self._engine = engine
+        self._count = engine.facts.ranks
         self._are_asleep = False
 
     def start(self) -> None:
         """Read the weights of the start. This cannot wait for the first call, because a trainer may write without a call."""
+        if not self._engine.has_core:
+            return
         began = real_time()
         if readings := self._readings("weights"):
             self.at_start = _content(readings)
@@ -83,10 +84,10 @@ class Ranks:
     @property
     def are_in_reach(self) -> bool:
         """Whether the engine runs inside a program, which can then change the model without a call to the ranks."""
-        return not reach.has_own_process(self._core)
+        return not self._engine.has_own_process()
 
     def are_paused(self) -> bool:
-        return reach.is_paused(self._core)
+        return self._engine.is_paused()
 
     def are_serving(self) -> bool:
         return not self.are_in_reach and not self.are_paused()
@@ -120,7 +121,7 @@ class Ranks:
         return not isinstance(answers, str) and sum(answers) == self._count
 
     def _readings(self, subject: str, argument: object = None) -> list[Reading] | None:
-        if self._are_asleep or reach.are_weights_asleep(self._core):
+        if self._are_asleep or self._engine.are_weights_asleep():
             self.obstacle = "the ranks sleep"
             return None
         readings = self._ask(subject, Reading, argument)
@@ -141,7 +142,7 @@ class Ranks:
         """The ranks' answers to this very question, or why there are none."""
         ticket = secrets.token_hex(8)
         try:
-            replies = reach.ask_ranks(self._core, answer, (ticket, subject, argument), TIMEOUT_S)
+            replies = self._engine.ask_ranks(answer, (ticket, subject, argument), TIMEOUT_S)
             return [value for returned, value in replies if returned == ticket and isinstance(value, kind)]
         except Exception as error:  # noqa: BLE001 - unknown weights cost hits, and must not end the engine
             return f"the call to the ranks has failed with {error!r:.200}"

@@ -6,12 +6,11 @@ and a request with such a salt has no names in the store.
 `tests/unit/identity/test_vllm_inputs.py` classifies every input of every supported vLLM.
 """
 
-import copy
 import hashlib
 from typing import TYPE_CHECKING, Any
 
 from kvledger.faults import Faults
-from kvledger.vllm_glue.reach import hash_again
+from kvledger.vllm_glue.writes import hash_again, send_to_ranks
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -44,8 +43,7 @@ def drop_late_delta(request: "Request", faults: Faults) -> None:
     """
     if request.resumable and _position_delta(request) and not is_unshared(request):
         kept = {name: value for name, value in _transfer_params(request).items() if name != POSITION_DELTA}
-        params = request.sampling_params = copy.copy(request.sampling_params)  # other requests may have the same object
-        params.extra_args = params.extra_args | {"kv_transfer_params": kept}
+        send_to_ranks(request, kept)
         faults.record("request option ignored", f"{POSITION_DELTA} counts only in the first input of a session")
 
 

@@ -8,7 +8,6 @@ When vLLM empties its cache, it publishes `AllBlocksCleared`. Some routers then 
 them. So every block is also told as removed. What is still stored is told again when it is loaded.
 """
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
@@ -21,7 +20,6 @@ from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.protocol import Job, Settled
 from kvledger.vllm_glue.compat import event_fields
-from kvledger.vllm_glue.reach import on_reset
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -72,7 +70,6 @@ class StoreEvents:
         self._pool = manager.block_pool
         self._plan = plan
         self._specs: Sequence[tuple[str, int | None]] = manager.kv_cache_event_metadata
-        on_reset(self._pool, self._notice_reset)
         self._named = naming()
         self._open: dict[int, tuple[Request, Sequence[int]]] = {}
         self._told: dict[bytes, Told] = {}  # oldest first
@@ -156,10 +153,6 @@ class StoreEvents:
     def reset(self, now: float) -> None:
         """`Reset`: nothing stored before is looked up any more."""
         self.gone(list(self._told), now)
-
-    def _notice_reset(self) -> None:
-        """vLLM has emptied its cache, perhaps without telling the connector (contract O-03)."""
-        self.reset(math.inf)
 
     def take(self) -> list[BlockStored | BlockRemoved]:
         """What happened since the last time (vLLM hook `take_events`, after that of its own cache)."""

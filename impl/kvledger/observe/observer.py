@@ -1,6 +1,7 @@
 """The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
 
 import functools
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
@@ -47,13 +48,15 @@ class Observer:
         meter: Meter,
         recorder: TraceRecorder | None,
         names: "Callable[[Request], Sequence[bytes] | None]",
+        faults: Faults,
+        steps_in_flight: int = 1,
     ) -> None:
         self.meter = meter
-        self.faults = Faults("scheduler")
+        self.faults = faults
         self.events: StoreEvents | None = None
         """None if vLLM publishes no KV events."""
         self.store: StoreWatch | None = None
-        self.token_time = TokenTime(steps_in_flight=1)
+        self.token_time = TokenTime(steps_in_flight)
         self._savings: Savings | None = None
         self._asks_for_disks = False
         self._ledger = ledger
@@ -63,8 +66,10 @@ class Observer:
         self._copied: dict[int, set[int]] = {}  # job -> ranks that have copied its blocks
         self._hit_tokens = self._loads = 0
 
-    def count_savings(self, cache: "KVCacheManager", *, asks_for_disks: bool) -> None:
-        """vLLM collects statistics: count where hits come from, and what time they save."""
+    def collect_stats(self, cache: "KVCacheManager", store: "StoreWatch | None", *, asks_for_disks: bool) -> None:
+        """vLLM collects statistics: also count where hits come from, and what time they save."""
+        self.meter.on = True
+        self.store = store
         self._savings = self._savings or Savings(self.meter, cache, self.token_time)
         self._asks_for_disks = asks_for_disks
 
@@ -189,6 +194,11 @@ class Observer:
         if self.events is not None:
             self.events.reset(now)
         self._record("Reset", epoch=self._ledger.epoch, loading=sorted(loading))
+
+    @_contained
+    def cache_emptied(self) -> None:
+        if self.events is not None:
+            self.events.reset(math.inf)
 
     def snapshot(self) -> dict[str, Any]:
         """Figures for the demo and tests; plain values."""

@@ -1,17 +1,19 @@
 """The metrics that say with whom an engine shares."""
 
+import os
+
 from kvledger import __version__
-from kvledger.identity.hash_seed import RANDOM, UNSET
+from kvledger.identity.hash_seed import RANDOM, label
 from kvledger.keys import KeySpace
 from kvledger.observe import metrics
 from kvledger.observe.meter import Figures
 
 
 class Sharing:
-    """`hash_seed` is the label of the seed of vLLM's block hashes."""
+    """`hash_algorithm` is that of vLLM's block hashes."""
 
-    def __init__(self, keys: KeySpace) -> None:
-        self.hash_seed = UNSET
+    def __init__(self, keys: KeySpace, hash_algorithm: str) -> None:
+        self.hash_seed = label(hash_algorithm, os.environ)
         self._keys = keys
         self._told = ""
 

@@ -1,25 +1,22 @@
 """Fills in the `Sources` of a request, from vLLM's question for a hit to the request's first step."""
 
 import time
-from collections.abc import Callable, Container
+from collections.abc import Container
 from typing import TYPE_CHECKING, Any
 
-from kvledger.cache.groups import GroupPlan
-from kvledger.observe.observer import Observer
 from kvledger.protocol import Settled
 from kvledger.scheduler import receipts
-from kvledger.scheduler.epochs import Epochs
+from kvledger.scheduler.context import Context
+from kvledger.scheduler.lookup.hit_state import PendingLookup
 from kvledger.scheduler.lookup.hits import AcceptedLoad
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.request_log import log_request
-from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
-from kvledger.vllm_glue import reach
 from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:
-    from kvledger.scheduler.lookup.request_lookups import PendingLookup
+    from vllm.v1.request import Request
 
 
 def _has_failed(earlier: Sources, later: Sources) -> bool:
@@ -28,25 +25,25 @@ def _has_failed(earlier: Sources, later: Sources) -> bool:
     return earlier.reason is Reason.LOAD_FAILED or is_newly_forbidden
 
 
+def _local_hit(request: "Request", told: int) -> int:
+    """The tokens from vLLM's own cache, at the request's first step.
+
+    vLLM has `told` the connectors only of whole blocks, and may have shortened that hit since. It does not update its own
+    count after a preemption.
+    """
+    stats = request.prefill_stats
+    return told if stats is None or request.num_preemptions else int(stats.num_local_cached_tokens)
+
+
 class Accounts:
     """Follows an account from `RequestState.offer` through `admitted` to `sources`, which never changes again."""
 
-    def __init__(
-        self,
-        plan: GroupPlan,
-        options: Options,
-        epochs: Epochs,
-        observer: Observer,
-        clock: Callable[[], float],
-        *,
-        logs: bool,
-    ) -> None:
-        self._plan = plan
-        self._options = options
-        self._epochs = epochs
-        self._observer = observer
-        self._clock = clock
-        self._logs = logs
+    def __init__(self, context: Context) -> None:
+        self._plan = plan = context.plan
+        self._options = context.options
+        self._observer = context.observer
+        self._clock = context.clock
+        self._logs = logs = context.settings.log_requests
         self._has_full_attention = not all(group.slides for group in plan.groups)
         self.are_for_all = logs
         """Otherwise only a request that asks for a receipt has an account."""
@@ -57,15 +54,13 @@ class Accounts:
         """vLLM has asked for the request's hit. It may ask again before it admits the request."""
         if not (self.are_for_all or self._options.of(state.request).receipt):
             return
-        if reason is Reason.NOT_STORED and self._epochs.alone:
-            reason = Reason.ENGINE_ALONE
         state.offer = Sources(state.request.num_tokens, local, tokens, reason)
         asked = state.hit.lookup
         if asked is not None and asked.lookup.done:
             state.offer.lookup_s = state.hit.lookup_s
             state.offer.stored = self._stored_end(asked)
 
-    def _stored_end(self, asked: "PendingLookup") -> int:
+    def _stored_end(self, asked: PendingLookup) -> int:
         lookup = asked.lookup
         end = 0
         if lookup.found or lookup.tail_tokens:
@@ -116,7 +111,7 @@ class Accounts:
             request = state.request
             if request.request_id in request_ids:
                 sources.hit = request.num_computed_tokens
-                sources.local = reach.local_hit(request, sources.local)
+                sources.local = _local_hit(request, sources.local)
                 state.sources = sources
 
     def receipt(self, state: RequestState | None) -> dict[str, Any] | None:

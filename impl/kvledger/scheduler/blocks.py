@@ -1,13 +1,15 @@
 """vLLM's block pool and block tables, as the scheduler side uses them."""
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.cache.mapped import Mapped
 from kvledger.errors import ProtocolError
 from kvledger.protocol import NO_BLOCK, Job, Released
-from kvledger.vllm_glue.reach import PoolWatcher, on_reset, watch_pool
+from kvledger.vllm_glue.engine import Engine
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -17,43 +19,26 @@ if TYPE_CHECKING:
 class Blocks:
     """vLLM hands over the pool and the tables after it has built the connector."""
 
-    def __init__(self, plan: GroupPlan, *, get_hashes: bool = True) -> None:
+    def __init__(self, plan: GroupPlan, engine: Engine, *, get_hashes: bool = True) -> None:
+        self._engine = engine
         self._plan = plan
         self.get_hashes = get_hashes
         """False if the engine has no prefix cache."""
         self._allocations = Counter[int]()
         """How often vLLM has allocated each block. Only an engine without hashes counts this."""
-        self._pool: BlockPool | None = None
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
-        self.tables: Callable[[str], Sequence[Sequence[int]]] = lambda _: ()
-        """The block tables of a request id, one per cache group."""
-        self.lists_of: Callable[[str], Sequence[Sequence[Any]]] = lambda _: ()
-        """The same as vLLM's own lists of block objects."""
-        self._reset_hooks: list[dict[str, Callable[[], None]]] = []
-        self.watcher: PoolWatcher | None = None
-        """Hears of each allocation and each new hash. Set this before `bind`."""
-        self.free_before_last_window: Callable[[int, Request], None] = lambda _group, _request: None
-
-    def bind(self, pool: "BlockPool") -> None:
-        if pool is self._pool:
-            return
-        self._pool = pool
-        if self.watcher is not None:
-            watch_pool(pool, self.watcher)
-        for hooks in self._reset_hooks:
-            on_reset(pool, **hooks)
-
-    def watch_resets(self, **hooks: Callable[[], None]) -> None:
-        """Call `on_reset` with these hooks, as soon as there is a pool."""
-        self._reset_hooks.append(hooks)
-        if self._pool is not None:
-            on_reset(self._pool, **hooks)
+        self.bind = engine.bind_pool
+        self.lists_of = engine.blocks_of
 
     @property
     def pool(self) -> "BlockPool":
-        if self._pool is None:
+        if self._engine.pool is None:
             raise ProtocolError("vLLM has not bound its block pool (bind_gpu_block_pool)", action="EmitStore")
-        return self._pool
+        return self._engine.pool
+
+    def tables(self, request_id: str) -> Sequence[Sequence[int]]:
+        """The block tables of a request id, one per cache group."""
+        return [Mapped(attrgetter("block_id"), blocks) for blocks in self.lists_of(request_id)]
 
     def table(self, request_id: str) -> Sequence[int]:
         """The request's blocks as they are now, over all groups that are stored."""
@@ -76,7 +61,7 @@ class Blocks:
         """Before a load: give back the blocks that vLLM has allocated for the hit, and that the request will never read."""
         for group in self._plan.groups:
             if group.only_last_window:
-                self.free_before_last_window(group.index, request)
+                self._engine.free_before_last_window(group.index, request)
 
     def cached_as(self, block_id: int) -> object | None:
         """The block's hash in vLLM's prefix cache; None if the block is not cached."""

@@ -1,22 +1,14 @@
 """Builds the scheduler side from vLLM's configuration."""
 
-import inspect
 import logging
-import os
-import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.cache.mapped import Mapped
-from kvledger.disk.place import folder_path
 from kvledger.errors import StoreError
 from kvledger.health import Health
-from kvledger.identity import hash_seed
-from kvledger.identity.ranks import Ranks
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
@@ -27,17 +19,20 @@ from kvledger.observe.store_size import capacities, say_store_size
 from kvledger.observe.store_watch import TierUsage, has_metrics, space_of, watch_store
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
+from kvledger.scheduler._legacy import build_subclass
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.upkeep import Store
 from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import WatchedTier
-from kvledger.vllm_glue import compat, reach
-from kvledger.vllm_glue.empty_steps import EmptySteps
+from kvledger.vllm_glue import compat
+from kvledger.vllm_glue.engine import Engine
+from kvledger.vllm_glue.writes import recompute_failed_loads
 
 if TYPE_CHECKING:
-    from vllm.config import KVTransferConfig, VllmConfig
+    from vllm.config import VllmConfig
     from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
@@ -52,13 +47,14 @@ def make_scheduler_side(
     plan: GroupPlan,
     keys: KeySpace,
     *,
+    engine: Engine,
     side_class: type[SchedulerSide],
     connect: ConnectStore,
     clock: Callable[[], float],
     attachment: LocalStore | None,
 ) -> SchedulerSide:
     """Raises StoreError if the engine loads, and its client for lookups cannot join the store."""
-    config, steps_in_flight = vllm_config.kv_transfer_config, vllm_config.max_concurrent_batches
+    config, facts = vllm_config.kv_transfer_config, engine.facts
     recompute_failed_loads(config)
     say_compression(settings, keys)
     say_secrets(settings, keys)
@@ -83,18 +79,19 @@ def make_scheduler_side(
             if settings.enable_lookup:
                 raise
             logger.warning("kvledger: until its restart, this engine notices late what the store has lost: %s", error)
-    # A program's own scheduler side may require arguments that only earlier releases gave.
-    earlier: dict[str, Any] = {"from_old_store": None, "steps_in_flight": steps_in_flight}
-    named = inspect.signature(side_class).parameters
-    optional = {name: value for name, value in earlier.items() if name in named}
-    if no_local_cache := NoLocalCache.of(vllm_config):
-        optional["no_local_cache"] = no_local_cache
-    scheduler = vllm_config.scheduler_config
-    step_tokens = getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens
     # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
-    budget = pin_budget(settings, plan, (2 * steps_in_flight + 1) * step_tokens)
-    side = side_class(
-        **optional,
+    budget = pin_budget(settings, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
+    store = Store(
+        tiers=tiers,
+        read_space=partial(space_of, settings, attachment),
+        tells_of_space=has_metrics(settings, attachment) and not settings.has_disks,  # the SSD tier takes the rest
+        prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
+    )
+    build = SchedulerSide if side_class is SchedulerSide else partial(build_subclass, side_class, vllm_config)
+    return build(
+        engine=engine,
+        store=store,
+        no_local_cache=NoLocalCache.of(vllm_config),
         settings=settings,
         plan=plan,
         keys=keys,
@@ -106,12 +103,6 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
-    side.use_tiers(tiers)
-    side.fit_queue(
-        step_tokens=step_tokens,
-        prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
-    )
-    return side
 
 
 def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:
@@ -138,58 +129,16 @@ def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter
     return tiers
 
 
-def bind_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
-    """The second step of the start. `engine_core` is None where a scheduler runs without vLLM's engine, as in tests."""
-    scheduler = vllm_config.scheduler_config
-    places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs
-    side.fit_to(vllm_config.max_concurrent_batches, places if scheduler.policy == "priority" else None)
-    side.sharing.hash_seed = hash_seed.label(str(vllm_config.cache_config.prefix_caching_hash_algo), os.environ)
-    if engine_core is not None:
-        watch_engine(side, vllm_config, engine_core)
-        # The last step's saves need their verdict, and a request's end may add saves that go the same way.
-        most_steps = 2 * (vllm_config.max_concurrent_batches + 1)
-        empty_steps = EmptySteps(engine_core)
-        empty_steps.after_last_request(lambda: side.confirmed.marks.owes_verdicts, most_steps)
-        if vllm_config.parallel_config.data_parallel_size == 1:  # engines that share experts must step together
-            empty_steps.before_resets(side.holds_blocks)
-
-
-def watch_engine(side: SchedulerSide, vllm_config: "VllmConfig", engine_core: object) -> None:
-    """Follow the engine's weights and adapters from now on."""
-    parallel = vllm_config.parallel_config
-    count = parallel.tensor_parallel_size * parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size
-    side.version.follow(engine_core)
-    side.watch_ranks(Ranks(engine_core, count), vllm_config)
-    side.old_media.encoded = partial(reach.encoded_media, weakref.proxy(engine_core))
-    reach.on_rank_call(engine_core, side.changes.ranks_called, side.changes.before_call)
-
-
-def bind_manager(
+def observe_cache(
     side: SchedulerSide, manager: "KVCacheManager", settings: Settings, plan: GroupPlan, attachment: LocalStore | None
 ) -> None:
-    """The last step of the start: vLLM has made its KV cache manager."""
-    meter, observer = side.meter, side.observer
-    if has_metrics(settings, attachment) and not settings.has_disks:  # with the SSD tier, a full memory has room
-        side.hear_of_space(partial(space_of, settings, attachment))
-    if settings.record_dir is not None and plan.groups:
-        side.record_requests(folder_path(settings.record_dir), partial(space_of, settings, attachment))
-    meter.on = compat.collects_stats(manager)
-    if meter.on and observer.store is None:
-        observer.count_savings(manager, asks_for_disks=settings.has_disks)
+    """Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
+    observer = side.observer
+    if compat.collects_stats(manager) and observer.store is None:
         usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
-        observer.store = watch_store(settings, attachment, usages)
+        observer.collect_stats(manager, watch_store(settings, attachment, usages), asks_for_disks=settings.has_disks)
     if manager.block_pool.enable_kv_cache_events:
         observer.events = StoreEvents(manager, plan, local=settings.local_kv_events)
-    block_ids = partial(Mapped, attrgetter("block_id"))
-    side.blocks.tables = lambda request_id: [*map(block_ids, manager.get_blocks(request_id).blocks)]
-    side.blocks.free_before_last_window = partial(reach.free_before_last_window, manager)
-    side.blocks.lists_of = lambda request_id: manager.get_blocks(request_id).blocks
-    if reach.has_queue(scheduler := reach.scheduler()):
-        side.watch_queue(
-            free_places=partial(reach.free_places, weakref.proxy(scheduler)),
-            stop_admissions=partial(reach.stop_admissions, manager),
-            loads_ahead=bool(getattr(scheduler.scheduler_config, "max_num_inflight_kv_loads", None)),
-        )
 
 
 def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> int:
@@ -267,16 +216,6 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None
         max_pinned=pin_budget(settings, plan) if budget is None else budget,
         max_attempts=settings.max_store_attempts,
     )
-
-
-def recompute_failed_loads(config: "KVTransferConfig") -> None:
-    """A lost key must cost a recomputation, never a request. vLLM reads the policy after the connector is built.
-
-    Under MultiConnector, vLLM reads the outer policy instead, and `check_transfer_config` has checked that policy.
-    """
-    if config.kv_load_failure_policy != "recompute":
-        logger.info("kvledger: kv_load_failure_policy set to 'recompute' (was %r)", config.kv_load_failure_policy)
-        config.kv_load_failure_policy = "recompute"
 
 
 def say_compression(settings: Settings, keys: KeySpace) -> None:

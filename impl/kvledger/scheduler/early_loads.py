@@ -9,30 +9,27 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kvledger.protocol import Job
+from kvledger.vllm_glue.engine import Engine
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class EarlyLoads:
-    """The facts of one engine. The defaults allow nothing."""
+    """`Facts` says why each fact of the engine is needed."""
 
-    is_alone: bool = False
-    """vLLM has no other connector. Such a connector may use a freed block until its hooks of the next step have run."""
-    defers_frees: bool = False
-    """vLLM frees a block only after the outputs of the steps that use the block (contract G10, G38)."""
-    has_one_stage: bool = False
-    """A pipeline stage may copy a request's state several steps later, and no schedule shows that (contract H-25)."""
+    engine: Engine
 
     @property
     def are_possible(self) -> bool:
-        return self.is_alone and self.defers_frees and self.has_one_stage
+        facts = self.engine.facts
+        return facts.is_alone and facts.defers_frees and facts.has_one_stage
 
     @property
     def start_at_bind(self) -> bool:
         """`StartsAtBind`, for all loads. The forward of a load's own step never uses the targets (contract G1)."""
-        return self.is_alone
+        return self.engine.facts.is_alone
 
     def among(self, loads: Sequence[Job], output: "SchedulerOutput", *, previous_in_flight: bool) -> tuple[int, ...]:
         """`IsEarly`: the ids of this schedule's early loads.

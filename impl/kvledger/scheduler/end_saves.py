@@ -10,13 +10,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvledger.cache.groups import GroupPlan, Piece
-from kvledger.identity.names import BlockNames, final_tokens
-from kvledger.observe.observer import Observer
-from kvledger.protocol import NO_BLOCK, Emission, Job, Ledger
+from kvledger.cache.groups import Piece
+from kvledger.identity.names import final_tokens
+from kvledger.protocol import NO_BLOCK, Emission, Job
 from kvledger.scheduler.admissions import Admissions
-from kvledger.scheduler.blocks import Blocks
-from kvledger.scheduler.confirmed import ConfirmedBlocks
+from kvledger.scheduler.context import Context
 from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.request_state import Admission
 
@@ -36,22 +34,20 @@ class _Due(NamedTuple):
     """The states that vLLM has yet to cache."""
 
 
-@dataclass(kw_only=True)
+@dataclass
 class EndSaves:
     """`tables` gives a request's block tables, and `with_hints` adds a job's placement and soft pin."""
 
-    plan: GroupPlan
-    ledger: Ledger
-    blocks: Blocks
-    names: BlockNames
+    context: Context
     admissions: Admissions
-    confirmed: ConfirmedBlocks
-    observer: Observer
     tables: Callable[[Admission], Sequence[Sequence[int]]]
     with_hints: Callable[[Admission, Job], Job]
     order: EvictionOrder
 
     def __post_init__(self) -> None:
+        self.plan = self.context.plan
+        self.ledger = self.context.ledger
+        self.blocks = self.context.blocks
         self._due: list[_Due] = []
 
     def save_handed(self, admission: Admission, end: int, states: Mapping[int, int], now: float) -> None:
@@ -102,7 +98,7 @@ class EndSaves:
 
     def _sources(self, admission: Admission, pieces: Sequence[Piece], states: Mapping[int, int]) -> list[_Source]:
         """The whole blocks come first, in the request's order. Empty if the request's blocks must not be shared."""
-        name_of = self.names.of_pieces(admission.request)
+        name_of = self.context.names.of_pieces(admission.request)
         if name_of is None:
             return []
         tables = self.tables(admission)
@@ -121,7 +117,7 @@ class EndSaves:
         if not self.plan.mixes_drafts or source.piece.group.recurrent:
             return True
         is_own = admission.first_own is not None and self.plan.index_of(source.piece) >= admission.first_own
-        return is_own or self.confirmed.marks.has_name(source.block_id, source.name)
+        return is_own or self.context.confirmed.marks.has_name(source.block_id, source.name)
 
     def has_piece(self, admission: Admission, piece: Piece, block_id: int) -> bool:
         """Whether vLLM means this block for that piece of the request. The block's mark later tells whether the bytes came.
@@ -151,14 +147,16 @@ class EndSaves:
         if job is None:
             return None
         self.blocks.pin([job], whole=False)
-        self.confirmed.emitted(job, admission.request)
+        self.context.confirmed.emitted(job, admission.request)
         self.order.pinned(job, admission)
         saved = [by_name[name] for name in job.hashes]
         partial = [at for at, one in enumerate(saved) if not one.piece.is_whole and not one.piece.group.recurrent]
         job = replace(job, partial=tuple(partial))
         self._due.append(_Due(self.with_hints(admission, job), admission, [one for one in saved if one in awaited]))
         indices = [self.plan.index_of(source.piece) for source in saved if source.piece.is_whole]
-        self.observer.emit_store(admission.request, len(indices), Emission(through=True, job=job, indices=indices))
+        self.context.observer.emit_store(
+            admission.request, len(indices), Emission(through=True, job=job, indices=indices)
+        )
         return job
 
     def take(self) -> tuple[list[Job], list[Job]]:

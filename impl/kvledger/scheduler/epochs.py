@@ -13,41 +13,16 @@ So a digest can show a change, but cannot rule one out. With `fixed_weights`, on
 import enum
 import logging
 import secrets
-import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from kvledger.faults import Faults
 from kvledger.identity.ranks import Content, Ranks
 from kvledger.keys import fingerprint
 from kvledger.protocol import Ledger
-from kvledger.vllm_glue.reach import engine_core
+from kvledger.vllm_glue.engine import UNTOLD
 
 logger = logging.getLogger(__name__)
-
-UNTOLD = "default"
-"""vLLM's version of the weights that it was started with."""
-
-
-class ToldVersion:
-    """The version of its weights that vLLM was told last.
-
-    EngineCore keeps the version, and tells no connector. If `follow` has not named an EngineCore, the first call looks for
-    one on the stack. Without an EngineCore there is only `UNTOLD`.
-    """
-
-    def __init__(self) -> None:
-        self._ask: Callable[[], Callable[[], str] | None] | None = None
-
-    def follow(self, core: Any) -> None:
-        """Ask this EngineCore from now on."""
-        self._ask = (lambda: None) if core is None else weakref.WeakMethod(core.get_weight_version)
-
-    def __call__(self) -> str:
-        if self._ask is None:
-            self.follow(engine_core())
-        ask = self._ask and self._ask()
-        return UNTOLD if ask is None else str(ask())
 
 
 class Epoch(NamedTuple):
@@ -94,7 +69,7 @@ class Doubt(enum.IntEnum):
 class Epochs:
     """Decides the next epoch. `run` and `fixed` are the settings `training_run` and `fixed_weights`.
 
-    `outdate` keeps all KV that vLLM has so far from being saved. Earlier programs give none, so their engines become mute.
+    `outdate` keeps all KV that vLLM has so far from being saved.
     """
 
     def __init__(
@@ -102,9 +77,10 @@ class Epochs:
         run: str,
         told_version: Callable[[], str],
         faults: Faults,
+        ranks: Ranks,
         *,
         fixed: bool = False,
-        outdate: Callable[[], None] | None = None,
+        outdate: Callable[[], None],
     ) -> None:
         self.alone = False
         """Whether the epoch is private."""
@@ -115,10 +91,12 @@ class Epochs:
         self._fixed = fixed
         self._faults = faults
         self._outdate = outdate
-        self._ranks = Ranks(None)
+        self._ranks = ranks
         self._content: Content | None = None  # of the last reading
         self._known: tuple[str, str] | None = None  # the weights of the last complete reading
-        self._has_served = False  # forwards may have run since the last reading, and no call has come
+        self._remember(ranks.at_start)
+        # Forwards may have run since the last reading, and no call has come. A server may run dummy batches at any time.
+        self._has_served = not ranks.are_in_reach
         self._was_alone = False
         self._name = ""
         self._seen = UNTOLD  # the last version that cannot name new weights any more
@@ -128,12 +106,6 @@ class Epochs:
         self._cause: Cause | None = None
         self._unknown_calls: frozenset[str] = frozenset()
         self._owes_warning = False
-
-    def started(self, ranks: Ranks) -> None:
-        """These ranks hold the weights that the namespace stands for."""
-        self._ranks = ranks
-        self._remember(ranks.at_start)
-        self._has_served = not ranks.are_in_reach  # a server may run dummy batches at any time
 
     @property
     def is_in_doubt(self) -> bool:
@@ -221,7 +193,7 @@ class Epochs:
                 "vLLM keeps its local prefix cache (blocks are in use); nothing is stored until a reset succeeds: "
                 "repeat it when no request, load or save is in flight",
             )
-        elif self._outdate is not None:
+        else:
             self._outdate()  # the encoder's outputs outlive the reset
         self._go_private(is_cache_empty=not refused)
         return Epoch(self._name, refused)
@@ -255,7 +227,7 @@ class Epochs:
         self._has_served = True
         if not has_new_keys:
             return None
-        return Epoch(self._name, ledger.mute or (self._outdate is None and not first))
+        return Epoch(self._name, ledger.mute)
 
     def _decide(self, version: str | None, *, first: bool) -> bool:
         """`Choice`: read the weights, and choose their epoch. False if the epoch stays."""
@@ -277,8 +249,7 @@ class Epochs:
             return False
         else:
             self._go_private(is_cache_empty=first)
-        if self._outdate is not None:
-            self._outdate()
+        self._outdate()
         return True
 
     def _read(self) -> Content | None:

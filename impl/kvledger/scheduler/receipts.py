@@ -37,12 +37,6 @@ _answered: "WeakSet[Request]" = WeakSet()
 """MultiConnector ends the engine if two children return the same key, and it may have kvledger twice."""
 
 
-def drop_earlier_receipt(request: "Request") -> None:
-    """A client or a proxy may send a receipt back. A connector that returns the request's parameters would repeat our key."""
-    if isinstance(request.kv_transfer_params, dict):
-        request.kv_transfer_params.pop(KEY, None)
-
-
 def receipt(request: "Request", sources: Sources, plan: GroupPlan) -> dict[str, Any] | None:
     """The parameters for the request's answer."""
     if request in _answered:

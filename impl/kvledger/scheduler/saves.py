@@ -5,25 +5,20 @@ This follows vLLM's plans. Whether a job may start is decided later, by `protoco
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvledger.cache.groups import GroupPlan, Piece
-from kvledger.identity.names import BlockNames, final_tokens, named_tokens
-from kvledger.observe.observer import Observer
-from kvledger.protocol import NO_BLOCK, Job, Ledger, Released, Settled
+from kvledger.cache.groups import Piece
+from kvledger.identity.names import final_tokens, named_tokens
+from kvledger.protocol import NO_BLOCK, Job, Released, Settled
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.answer_windows import AnswerWindows
-from kvledger.scheduler.blocks import Blocks
-from kvledger.scheduler.confirmed import ConfirmedBlocks
+from kvledger.scheduler.context import Context
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.eviction_order import EvictionOrder
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.placement_hints import Home, PlacementHints
-from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.request_state import Admission
 
 if TYPE_CHECKING:
@@ -34,27 +29,25 @@ Handed = Sequence[tuple[int, int, int]]
 """Recurrent states that vLLM hands over: cache group, block id, and after how many tokens of the request."""
 
 
-@dataclass(kw_only=True)
 class Saves:
-    """The store jobs of one engine. `prompts` and `decoded` say which tokens the engine stores."""
+    """The store jobs of one engine. `prompts` says whether it stores prompts. For `soft_pin`, see `Retention.soft_pin`."""
 
-    plan: GroupPlan
-    ledger: Ledger
-    blocks: Blocks
-    names: BlockNames
-    options: Options
-    admissions: Admissions
-    confirmed: ConfirmedBlocks
-    observer: Observer
-    prompts: bool
-    decoded: bool
-    soft_pin: Callable[[Job], bool]
-    """See `Retention.soft_pin`."""
-    saves_ends: bool
-    """Whether the engine makes the jobs of `EndSaves`."""
-    no_local_cache: NoLocalCache | None = None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self, context: Context, admissions: Admissions, soft_pin: Callable[[Job], bool], *, prompts: bool
+    ) -> None:
+        self.plan = context.plan
+        self.ledger = context.ledger
+        self.blocks = context.blocks
+        self.names = context.names
+        self.options = context.options
+        self.confirmed = context.confirmed
+        self.observer = context.observer
+        self.no_local_cache = context.no_local_cache
+        self.decoded = context.settings.save_decode_cache
+        self.saves_ends = context.recorder is None  # a recording, like the main model, knows only the jobs of steps
+        self.admissions = admissions
+        self.soft_pin = soft_pin
+        self.prompts = prompts
         self.pending: dict[Admission, float | None] = {}
         """Requests that may have blocks left to store, in the order of admission.
 
@@ -63,21 +56,8 @@ class Saves:
         self._placement_hints = PlacementHints(self.plan)
         self._windows = AnswerWindows(self.plan, self.blocks)
         self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
-        if self._keeps_windows:
-            self.blocks.watch_resets(before=self._release_windows)
         self.order = EvictionOrder(self.blocks, self.admissions)
-        self.ends = EndSaves(
-            plan=self.plan,
-            ledger=self.ledger,
-            blocks=self.blocks,
-            names=self.names,
-            admissions=self.admissions,
-            confirmed=self.confirmed,
-            observer=self.observer,
-            tables=self._windows.tables,
-            with_hints=self._with_hints,
-            order=self.order,
-        )
+        self.ends = EndSaves(context, admissions, self._windows.tables, self._with_hints, self.order)
         self._with_cached_states: dict[Admission, None] = {}
         self._suspect: set[int] = set()
         self._after_nan: dict[int, int] = {}
@@ -93,7 +73,7 @@ class Saves:
         self._with_cached_states.pop(admission, None)
         self._windows.release(admission)
 
-    def _release_windows(self) -> None:
+    def release_windows(self) -> None:
         """vLLM refuses to reset its cache while any block has a reference."""
         for admission in self.admissions:
             self._windows.release(admission)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvledger.errors import SetupError
-from kvledger.plugin import NAME
+from kvledger.settings import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 
 _MOONCAKE_CONNECTOR_BUG = (

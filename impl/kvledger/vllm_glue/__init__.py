@@ -1,1 +1,1 @@
-"""What kvledger knows about vLLM itself: its releases, its names, and the few ways around its interface."""
+"""The adapter to vLLM. No other folder replaces a method of vLLM, or assigns to its objects. Begin with `engine.py`."""

@@ -7,70 +7,68 @@ from functools import partial
 from time import sleep
 from typing import Any
 
-from vllm.v1.core.sched.interface import PauseState
-
 from kvledger.clock import running_time
-from kvledger.vllm_glue.reach import has_own_process, without_owner
+from kvledger.vllm_glue.patches import Events, without_owner
 
 RESET_WAIT_S = 2.0
 """A healthy copy takes milliseconds. The engine takes no request meanwhile, so it does not wait long for a store that hangs."""
 BETWEEN_STEPS_S = 0.001
 
 
-class EmptySteps:
-    """For vLLM's EngineCore `core`."""
+def has_own_process(core: Any) -> bool:
+    """False for an engine inside the calling program."""
+    return hasattr(core, "run_busy_loop")
 
-    def __init__(self, core: Any) -> None:
+
+class EmptySteps:
+    """A patch for vLLM's EngineCore `core`, which asks `Events.needs_step` and `Events.holds_blocks`."""
+
+    def __init__(self, core: Any, listeners: list[Events], *, steps_in_flight: int, steps_alone: bool) -> None:
         self._core: Any = weakref.proxy(core)
+        self._listeners = listeners
         self._reset = without_owner(core, "reset_prefix_cache")
         self._steps = {method: without_owner(core, method) for method in ("step", "step_with_batch_queue")}
         self._results: deque[Any] = deque()
         """Of an engine inside the calling program. The caller gets them with its next calls."""
+        # The last step's saves need their verdict, and a request's end may add saves that go the same way.
+        self._most_steps = 2 * (steps_in_flight + 1)
+        if not has_own_process(core):
+            for method, step in self._steps.items():
+                setattr(core, method, partial(self._step_and_go_on, step))
+        if steps_alone:
+            core.reset_prefix_cache = self._wait_and_reset
 
-    def after_last_request(self, needs_step: Callable[[], bool], most: int) -> None:
-        """Let an engine inside the calling program make up to `most` empty steps when its last request has ended.
+    def _step_and_go_on(self, step: Callable[[], Any]) -> Any:
+        """An engine inside a program ignores `has_pending_push_work`, so its last saves would wait for a request (contract G36)."""
+        if not self._results:
+            self._results.append(step())
+            for events in self._listeners:
+                while events.needs_step() and len(self._results) <= self._most_steps and not self._has_requests():
+                    self._results.append(step())
+        return self._results.popleft()
 
-        Such an engine ignores `has_pending_push_work`, so the saves of its last step would wait for the next request
-        (contract G36).
-        """
-        if has_own_process(self._core):
-            return
-
-        def step_and_go_on(step: Callable[[], Any]) -> Any:
-            results = self._results
-            if not results:
-                results.append(step())
-                while len(results) <= most and needs_step() and not self._core.scheduler.has_unfinished_requests():
-                    results.append(step())
-            return results.popleft()
-
-        for method, step in self._steps.items():
-            setattr(self._core, method, partial(step_and_go_on, step))
-
-    def before_resets(self, holds_blocks: Callable[[], bool]) -> None:
+    def _wait_and_reset(self, reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
         """Let transfers end before a reset, which vLLM refuses while any block is in use (contract G12). A sleep resets, too."""
+        if (reset_running_requests or not self._has_requests()) and self._is_busy():
+            self._step_while_busy()
+        return self._reset(reset_running_requests, *args, **kwargs)
 
-        def wait_and_reset(reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
-            if reset_running_requests or not self._core.scheduler.has_unfinished_requests():
-                self._step_while(holds_blocks)
-            return self._reset(reset_running_requests, *args, **kwargs)
+    def _has_requests(self) -> bool:
+        return bool(self._core.scheduler.has_unfinished_requests())
 
-        self._core.reset_prefix_cache = wait_and_reset
+    def _is_busy(self) -> bool:
+        """With a connector, a step in flight keeps its blocks, too (contract G10)."""
+        return any(events.holds_blocks() for events in self._listeners) or bool(self._core.batch_queue)
 
-    def _step_while(self, holds_blocks: Callable[[], bool]) -> None:
-        """With a connector, a step in flight keeps its blocks, too (contract G10). The pause lets no further request compute."""
+    def _step_while_busy(self) -> None:
+        from vllm.v1.core.sched.interface import PauseState
 
-        def is_busy() -> bool:
-            return holds_blocks() or bool(self._core.batch_queue)
-
-        if not is_busy():
-            return
         scheduler = self._core.scheduler
         pause_state = scheduler.pause_state
         deadline = running_time() + RESET_WAIT_S
-        scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        scheduler.set_pause_state(PauseState.PAUSED_ALL)  # no further request may compute
         try:
-            while is_busy() and running_time() < deadline:
+            while self._is_busy() and running_time() < deadline:
                 self._step()
         finally:
             scheduler.set_pause_state(pause_state)

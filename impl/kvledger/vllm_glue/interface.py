@@ -100,9 +100,9 @@ REACHED: Mapping[str, str] = {
     "vllm.lora.request:LoRARequest": "lora_int_id load_inplace",
     "vllm.v1.metrics.stats:PrefillStats": "num_prompt_tokens num_cached_tokens num_local_cached_tokens set/4",
     "vllm.v1.request:Request": """
-        cache_salt update_block_hashes/1 prefill_stats sampling_params prompt_token_ids prompt_is_token_ids _all_token_ids""",
+        cache_salt update_block_hashes/1 prefill_stats sampling_params prompt_token_ids prompt_is_token_ids""",
 }
-"""What the ways around vLLM's interface rely on (`reach.py`). `f>name`: the code of `f` uses that name."""
+"""What this folder's patches, reads and writes rely on. `f>name`: the code of `f` uses that name."""
 
 
 def check_names(needed: Mapping[str, str] = NEEDED) -> None:

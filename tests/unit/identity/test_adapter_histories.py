@@ -15,11 +15,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from vllm.lora.request import LoRARequest
 
-from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
-from kvledger.identity.changes import Changes
-from kvledger.scheduler.epochs import Epochs
 from tests.unit.identity.engines import make_adapter
+from tests.unit.identity.follower import make_weights
 from tests.unit.identity.test_adapter_numbers import Rank
 
 PATHS, CONTENTS = 2, 4
@@ -37,12 +35,12 @@ def originals(tmp_path_factory):
 class Engine:
     """vLLM's cache of adapters beside `Adapters`. The rank's weights are the salt of what it has read."""
 
-    def __init__(self, capacity, originals, folders):
-        self.adapters, self.rank, self.originals, self.folders = Adapters(), Rank(capacity), originals, folders
+    def __init__(self, capacity, originals, folders, grades=None):
+        self.changes = make_weights(grades=grades)
+        self.adapters = self.changes.adapters
+        self.rank, self.originals, self.folders = Rank(capacity), originals, folders
         self.adapters.numbers.capacity = self.capacity = capacity
         self.rank._load_adapter = lambda lora: SimpleNamespace(id=lora.lora_int_id, path=self.on_disk[lora.lora_path])
-        faults = Faults("test")
-        self.changes = Changes(self.adapters, Epochs("", str, faults), faults)
         self.on_disk, self.requests, self.ids, self.shared = {}, [], itertools.count(), 0
         for path in range(PATHS):
             self.rewrite(path, path)

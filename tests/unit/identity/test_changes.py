@@ -5,13 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvledger.faults import Faults
-from kvledger.identity.adapters import Adapters
-from kvledger.identity.changes import Changes
 from kvledger.identity.rank_weights import AdapterDigests, Reading
-from kvledger.identity.ranks import Ranks
-from kvledger.scheduler.epochs import UNTOLD, Epochs
+from kvledger.scheduler.epochs import UNTOLD
+from kvledger.vllm_glue import engine as glue
 from tests.support.ledgers import make_ledger
+from tests.unit.identity.follower import make_weights
 
 LORAS = {
     number: SimpleNamespace(lora_int_id=number, lora_path=f"no files {number}", load_inplace=False) for number in (1, 2)
@@ -29,19 +27,20 @@ class Engine:
         self.version = UNTOLD
         self.outdated: set[str] = set()
         self.ledger = make_ledger()
-        faults, ranks = Faults("test"), Ranks(self, 2)
-        self.adapters = Adapters()
-        self.epochs = Epochs(run, lambda: self.version, faults, outdate=lambda: self.outdated.add("all"))
-        self.changes = Changes(self.adapters, self.epochs, faults, self.outdated.update)
-        ranks.start()
-        self.epochs.started(ranks)
-        self.changes.started(SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=2, max_loras=2)), ranks)
+        self.scheduler = SimpleNamespace(encoder_cache_manager=None)
+        facts = glue.Facts(ranks=2, adapters=SimpleNamespace(max_cpu_loras=2, max_loras=2))
+        grades = SimpleNamespace(outdate=lambda: self.outdated.add("all"), outdate_adapters=self.outdated.update)
+        self.changes = make_weights(glue.Engine(facts, self), grades=grades, training_run=run)
+        self.adapters, self.epochs = self.changes.adapters, self.changes.epochs
         for number, rank in itertools.product(LORAS, range(2)):
             self.write_adapter(number, f"start {number}", rank)
         self.serve()
 
     def collective_rpc(self, _question, _timeout_s, arguments):
         return [(arguments[0], reading) for reading in self.readings]
+
+    def get_weight_version(self) -> str:
+        return self.version
 
     def is_scheduler_paused(self) -> bool:
         return self.is_paused
@@ -64,8 +63,7 @@ class Engine:
     def serve(self) -> dict[str, object]:
         """Returns what names the KV of all requests, and of each adapter. `outdated` has the same keys."""
         self.outdated.clear()
-        self.changes.compare_adapters()
-        if epoch := self.epochs.follow(self.ledger, admitting=True):
+        if epoch := self.changes.follow(self.ledger, admitting=True):
             self.ledger.reset(epoch.name, refused=epoch.mute)
         return {"all": self.ledger.epoch} | {lora.lora_path: self.adapters.salt(lora) for lora in LORAS.values()}
 

@@ -22,13 +22,12 @@ from vllm.v1.request import Request
 
 from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
-from kvledger.identity.changes import Changes
 from kvledger.identity.media import HEADER, Media
 from kvledger.identity.names import BlockNames, final_tokens, named_tokens
 from kvledger.keys import mark
-from kvledger.scheduler.epochs import Epochs
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_adapter
+from tests.unit.identity.follower import make_weights
 
 STEP = 2
 """Tokens of a hash."""
@@ -98,9 +97,9 @@ class Engine:
     """What a scheduler does to name blocks."""
 
     def __init__(self, plan, *, trusts_names=False):
-        self.adapters, faults = Adapters(), Faults("test")
+        self._changes = make_weights()
+        self.adapters, faults = self._changes.adapters, Faults("test")
         self.names = BlockNames(plan, self.adapters, None if trusts_names else Media(faults))
-        self._changes = Changes(self.adapters, Epochs("", str, faults), faults)
 
     def add(self, asked):
         request = request_of(asked)

@@ -5,12 +5,11 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.identity.old_media import OldMedia
+from kvledger.vllm_glue.engine import Engine
 
 
 def media_of(encoder_cache: list[str]) -> OldMedia:
-    media = OldMedia()
-    media.encoded = lambda: encoder_cache
-    return media
+    return OldMedia(lambda: encoder_cache)
 
 
 def request_with(*identifiers: str):
@@ -28,7 +27,7 @@ def test_nothing_is_old_before_an_update():
 
 
 def test_nothing_is_old_without_an_encoder_cache():
-    media = OldMedia()
+    media = OldMedia(Engine().encoded_media)
     media.outdate()
     assert not media.are_in(request_with("cat"))
 

@@ -5,11 +5,9 @@ import functools
 import pytest
 
 from kvledger.faults import Faults
-from kvledger.identity.adapters import Adapters
-from kvledger.identity.changes import Changes
-from kvledger.scheduler.epochs import UNTOLD, Epochs
 from kvledger.sides import call_rank
 from tests.support.ledgers import make_ledger
+from tests.unit.identity.follower import make_weights
 
 
 def shutdown(worker):
@@ -39,7 +37,8 @@ def shutdown(worker):
 def test_a_call_that_may_write_weights_ends_the_sharing(method, arguments, alone, alone_if_fixed, worked):
     for fixed, wanted in ((False, alone), (True, alone_if_fixed)):
         faults = Faults("test")
-        epochs = Epochs("", lambda: UNTOLD, faults, fixed=fixed)
-        Changes(Adapters(), epochs, faults).ranks_called(method, arguments, worked)
+        weights = make_weights(faults=faults, fixed_weights=fixed)
+        epochs = weights.epochs
+        weights.ranks_called(method, arguments, worked)
         assert (epochs.follow(make_ledger(), admitting=True) is not None) == epochs.alone == wanted
         assert faults.counts() == ({"weights changed": 1} if wanted else {})

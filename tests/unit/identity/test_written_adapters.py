@@ -6,11 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvledger.faults import Faults
-from kvledger.identity.changes import Changes
 from kvledger.identity.rank_weights import AdapterDigests
 from kvledger.identity.ranks import Ranks
-from kvledger.scheduler.epochs import Epochs
 from tests.unit.identity import test_adapter_histories as histories
 
 originals = histories.originals
@@ -39,6 +36,9 @@ class Readable(Ranks):
     def are_serving(self):
         return False
 
+    def read(self, **_):
+        return None
+
     def read_adapters(self, numbers=None):
         held = {number: lora.path.hex() for number, lora in self.manager.list_adapters().items()}
         wanted = held.keys() & (held if numbers is None else numbers)
@@ -49,14 +49,10 @@ class Engine(histories.Engine):
     """`cached` has, by path, the weights of vLLM's blocks that are not outdated."""
 
     def __init__(self, capacity, originals, folders):
-        super().__init__(capacity, originals, folders)
-        faults = Faults("test")
-        self.ranks = Readable(None)
+        super().__init__(capacity, originals, folders, SimpleNamespace(outdate_adapters=self.outdate))
+        self.ranks = Readable(self.changes._context.engine)
         self.ranks.manager = self.rank._adapter_manager
-        self.changes = Changes(self.adapters, Epochs("", str, faults), faults, self.outdate)
-        self.changes.started(
-            SimpleNamespace(lora_config=SimpleNamespace(max_cpu_loras=capacity, max_loras=capacity)), self.ranks
-        )
+        self.changes.start(self.ranks, SimpleNamespace(max_cpu_loras=capacity, max_loras=capacity))
         self.cached = defaultdict(set)
         self.by_digest = 0
 

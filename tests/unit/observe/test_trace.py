@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvledger.errors import ConfigError, NotATraceError
+from kvledger.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder, read
@@ -36,7 +37,7 @@ def test_a_full_disk_ends_the_recording_and_nothing_else(tmp_path, caplog):
 def test_what_ranks_say_at_once_is_told_in_an_order_that_the_model_allows(tmp_path, early):
     """The last one that reads a job's blocks is followed by their release."""
     ledger = make_ledger("r", num_ranks=2)
-    observer = Observer(ledger, Meter(), TraceRecorder(str(tmp_path)), lambda _: None)
+    observer = Observer(ledger, Meter(), TraceRecorder(str(tmp_path)), lambda _: None, Faults("test"))
     job = store(ledger, "r", 2)
     copied = Copied(job_id=job.job_id, ranks=(early,))
     ledger.apply_copied(copied, 0.0)

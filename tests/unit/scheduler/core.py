@@ -15,7 +15,9 @@ from vllm.v1.request import Request
 from kvledger.keys import KeySpace
 from kvledger.protocol import NO_BLOCK
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.upkeep import Store
 from kvledger.settings.loading import load_settings
+from kvledger.vllm_glue.engine import Engine
 from tests.support import ledgers, plans
 
 BLOCK, TABLE_BLOCKS, POOL_BLOCKS = 4, 6, 80
@@ -63,9 +65,9 @@ class Core:
             recorder=recorder,
             clock=lambda: 0.0,
             no_local_cache=no_local_cache,
+            engine=Engine(),
+            store=Store(),
         )
-        self.side.use_tiers(())
-        self.side.hears_of_outputs = True
         self.side.blocks.bind(self.pool)
         self.side.blocks.tables = self.tables.__getitem__
 

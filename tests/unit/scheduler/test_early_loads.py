@@ -7,9 +7,10 @@ import pytest
 
 from kvledger.protocol import Kind
 from kvledger.scheduler.early_loads import EarlyLoads
+from kvledger.vllm_glue.engine import Engine, Facts
 from tests.support.ledgers import make_job
 
-RULE = EarlyLoads(is_alone=True, defers_frees=True, has_one_stage=True)
+RULE = EarlyLoads(Engine(Facts(is_alone=True, defers_frees=True, has_one_stage=True)))
 TARGETS = {1: (10, 11, 12), 2: (20, 21, 22), 3: (30, 31, 32)}
 LOADS = [make_job(number, Kind.LOAD, block_ids=blocks, hashes=(b"a",) * 3) for number, blocks in TARGETS.items()]
 
@@ -37,4 +38,4 @@ def test_loads_are_early_only_if_all_conditions_hold():
     assert early() == (1, 2, 3)
     assert early(previous_in_flight=False) == ()
     for fact in ("is_alone", "defers_frees", "has_one_stage"):
-        assert early(rule=replace(RULE, **{fact: False})) == ()
+        assert early(rule=EarlyLoads(Engine(replace(RULE.engine.facts, **{fact: False})))) == ()

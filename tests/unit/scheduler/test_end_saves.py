@@ -32,7 +32,7 @@ def test_a_running_request_whose_table_ends_before_a_hit_state_does_not_stop_its
 
 def test_the_observer_hears_of_the_job_and_of_its_whole_blocks():
     core = Core(STATE, replace(WINDOW, index=2), tail_unit=2)
-    core.side._saves.ends.observer = observer = mock.Mock()
+    core.side._saves.ends.context.observer = observer = mock.Mock()
     assert with_tail(core, "r") == {(2, 4), (0, 6), (1, 6), (2, 6)}
     ((_, blocks, emission),) = (call.args for call in observer.emit_store.call_args_list)
     assert (blocks, emission.indices, len(emission.job.hashes), emission.through) == (1, [2], 4, True)

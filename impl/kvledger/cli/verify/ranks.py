@@ -9,6 +9,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from kvledger.cache.plan import plan_groups
 from kvledger.cli.verify.prompts import Shape
 from kvledger.cli.verify.watch import Watch
+from kvledger.vllm_glue.patches import before_each_step
 from kvledger.worker.side import RankSide
 
 
@@ -42,15 +43,9 @@ class Extension:
         return dataclasses.asdict(shape)
 
     def kvledger_watch(self: Any) -> None:
-        """From now on, hash the blocks of each hit. Every executor of vLLM runs its steps through the model runner."""
+        """From now on, hash the blocks of each hit."""
         watch = self.kvledger_watching = Watch(self, _kv_cache_config())
-        run_step = self.model_runner.execute_model
-
-        def watch_and_run(scheduler_output: Any, *arguments: Any, **more: Any) -> Any:
-            watch.before_step(scheduler_output)
-            return run_step(scheduler_output, *arguments, **more)
-
-        self.model_runner.execute_model = watch_and_run
+        before_each_step(self.model_runner, watch.before_step)
 
     def kvledger_last_hit(self: Any) -> dict[str, Any]:
         watch: Watch = self.kvledger_watching

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.names import BlockNames, NameOf, named_tokens
 from kvledger.scheduler.request_options import Options
+from kvledger.vllm_glue.writes import keep_state_at
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -85,7 +86,7 @@ class Turns:
         has_proved_fork = hit_tokens < self._plan.floor(request.shared_prefix_boundary) < position
         is_nearly_hit = 0 < hit_tokens == position - self._plan.order.tokens
         if not has_proved_fork and not is_nearly_hit:
-            request.shared_prefix_boundary = position
+            keep_state_at(request, position)
 
     def _shared(self, request: "Request") -> int:
         """The last block's end that depends only on shared tokens. A draft model reads tokens behind a block."""

@@ -7,23 +7,22 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from kvledger.cache.groups import GroupPlan
 from kvledger.errors import ProtocolError
 from kvledger.keys import Form
 from kvledger.observe import metrics
-from kvledger.observe.meter import Meter
-from kvledger.protocol import NO_BLOCK, Job, Ledger, Settled
-from kvledger.scheduler.lookup.hit_state import HitState
+from kvledger.protocol import NO_BLOCK, Job, Settled
+from kvledger.scheduler.context import Context
+from kvledger.scheduler.lookup.hit_state import HitState, PendingLookup
 from kvledger.scheduler.lookup.load_cost import SLOW_DISK, SLOW_STORE, LoadCost
 from kvledger.scheduler.lookup.loads_in_flight import LoadsInFlight
 from kvledger.scheduler.lookup.overtaking import Overtaking
 from kvledger.scheduler.lookup.prefetches import WaitingHits
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.lookup.request_lookups import PendingLookup, RequestLookups
+from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
-from kvledger.settings.config import Settings
 from kvledger.tier import Tier
+from kvledger.vllm_glue.writes import keep_state_at
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -92,39 +91,32 @@ class Hits:
     """Offers hits to vLLM. For each request the scheduler side calls `arrived`, `match`, `accept` and `ended`.
 
     Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count `names` as
-    not stored, so that it saves them again; the store certainly lacked `gone`. `form` is the form that this engine writes.
-    `token_s` gives the time that the engine needs to compute one prompt token. `shares_loads` says whether a request can hit
-    another request's loaded blocks in vLLM's cache.
+    not stored, so that it saves them again; the store certainly lacked `gone`.
     """
 
     def __init__(
         self,
-        *,
-        settings: Settings,
-        plan: GroupPlan,
-        ledger: Ledger,
+        context: Context,
         lookups: RequestLookups | None,
-        clock: Callable[[], float],
-        meter: Meter,
         forget: Callable[[Sequence[bytes], float, Sequence[bytes]], None],
-        form: Form,
-        token_s: Callable[[], float | None] = lambda: None,
-        shares_loads: bool = True,
+        prefetch_blocks: int,
     ) -> None:
-        self._form = form
-        self._again = StoredAgain(settings, meter, clock())
-        self._settings = settings
-        self._plan = plan
-        self._ledger = ledger
+        self._settings = settings = context.settings
+        self._form = context.keys.form
+        self._engine = context.engine
+        self._plan = context.plan
+        self._ledger = context.ledger
+        self._clock = context.clock
+        self._meter = context.meter
+        self._token_s = lambda: context.observer.token_time.seconds
         self._asked = lookups
-        self._clock = clock
-        self._meter = meter
         self._forget = forget
-        self._in_flight = LoadsInFlight(settings.shared_load_wait_s if shares_loads else 0.0)
-        self.overtaking = Overtaking(settings.hit_wait_s, clock, token_s)
-        self.prefetches = WaitingHits(self._in_flight.has)
+        self._again = StoredAgain(settings, self._meter, self._clock())
+        # Without vLLM's prefix cache, no request can hit the blocks that another request has loaded.
+        self._in_flight = LoadsInFlight(settings.shared_load_wait_s if context.blocks.get_hashes else 0.0)
+        self.overtaking = Overtaking(settings.hit_wait_s, self._clock, self._token_s, self._engine)
+        self.prefetches = WaitingHits(self._in_flight.has, prefetch_blocks)
         self._was_step_long = False
-        self._token_s = token_s
         self._costs: dict[Tier | None, LoadCost] = {}
         self._open: dict[int, tuple[AcceptedLoad, float]] = {}
         """By job: its load, and the seconds of the slowest rank so far."""
@@ -148,7 +140,7 @@ class Hits:
         return state is None or not self._asked.is_miss(state)
 
     def new_step(self, scheduled_tokens: int = 0) -> None:
-        self._was_step_long = 2 * scheduled_tokens > self.overtaking.step_tokens
+        self._was_step_long = 2 * scheduled_tokens > self._engine.facts.step_tokens
         self.overtaking.new_step()
         if self._asked is not None:
             while self._may_have_tail:
@@ -247,10 +239,9 @@ class Hits:
         self._note(asked, names)
         if asked.lookup.reach > asked.lookup.found:
             # The store has more full-attention blocks than the hit can use, so another prompt shares these tokens.
-            # Within a prompt, vLLM keeps a window or a state only at `shared_prefix_boundary`. vLLM has set that
-            # boundary from its own cache alone. Moving it lets the next such prompt hit all shared tokens.
+            # vLLM has set the boundary from its own cache alone. Moving it lets the next such prompt hit all shared tokens.
             shared = self._plan.end(asked.first + asked.lookup.reach)
-            request.shared_prefix_boundary = max(request.shared_prefix_boundary, shared)
+            keep_state_at(request, max(request.shared_prefix_boundary, shared))
         tokens = asked.tokens(self._plan)
         tier = _slowest(map(asked.lookup.place, asked.found())) if asked.lookup.places else None
         asked.declined = not self._pays(state, tokens, tier)

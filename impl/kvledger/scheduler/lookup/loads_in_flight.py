@@ -5,16 +5,8 @@ same bytes into other blocks. The model allows an admission to wait at any time;
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
-from kvledger.scheduler.lookup.hit_state import HitState
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class LoadInFlight:
-    """The names that one request loads."""
-
-    names: Sequence[bytes]
+from kvledger.scheduler.lookup.hit_state import HitState, LoadInFlight
 
 
 class LoadsInFlight:

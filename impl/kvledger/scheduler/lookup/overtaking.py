@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from kvledger.scheduler.lookup.hit_state import HitState, Moment
 from kvledger.tier import Tier
+from kvledger.vllm_glue.engine import Engine
 
 LONG_PREFILL_S = 0.2
 """A prefill is long if it takes this time, or fills a whole step."""
@@ -43,12 +44,10 @@ class Overtaking:
     vLLM asks in the order of its queue, so each request that has waited in this step is ahead of the next request.
     """
 
-    def __init__(self, limit_s: float, clock: Callable[[], float], token_s: Callable[[], float | None]) -> None:
-        self.step_tokens = 8192
-        self.steps_in_flight = 1
-        self.room: Callable[[], Room] = Room
-        self.loads_ahead = False
-        """Whether the operator wants hits to load before they have a place (`--max-num-inflight-kv-loads`)."""
+    def __init__(
+        self, limit_s: float, clock: Callable[[], float], token_s: Callable[[], float | None], engine: Engine
+    ) -> None:
+        self._engine = engine
         self._limit_s = limit_s
         self._clock = clock
         self._token_s = token_s
@@ -65,6 +64,15 @@ class Overtaking:
         """The first request that waits for another request's load. Only a few tokens may pass it."""
         self.is_stopped = False
         """Whether no further request may begin."""
+
+    def room(self) -> Room:
+        facts, pool = self._engine.facts, self._engine.pool
+        if pool is None or not facts.has_queue:
+            return Room()
+        # Running requests need room to grow. With priorities, vLLM would serve a loaded hit before a more urgent request.
+        never_spare = pool.num_gpu_blocks if facts.is_by_priority else pool.num_gpu_blocks // 2
+        free = pool.get_num_free_blocks()
+        return Room(self._engine.free_places(), free, spare_blocks=free - never_spare)
 
     def new_step(self) -> None:
         self._step += 1
@@ -122,7 +130,7 @@ class Overtaking:
         """Whether all free places belong to earlier requests."""
         self._behind_lookups.discard(state)  # a caller may ask twice in a step
         self._behind_loads.pop(state, None)
-        kept = 0 if self.loads_ahead else len(self._behind_lookups) + len(self._behind_loads)
+        kept = 0 if self._engine.facts.loads_ahead else len(self._behind_lookups) + len(self._behind_loads)
         if not (kept or self._loading):
             return False
         free = max(1, self.room().places)
@@ -143,7 +151,7 @@ class Overtaking:
         """A request with a higher priority keeps its place until its load has ended."""
         if other.order[0] != later.order[0]:
             return other.order < later.order
-        if self.loads_ahead or not self._limit_s:
+        if self._engine.facts.loads_ahead or not self._limit_s:
             return False
         return other.order < later.order and not self._is_over(Moment(hit.computed_at, hit.due.step))
 
@@ -159,7 +167,7 @@ class Overtaking:
             return False
         self._held = state
         self._behind_loads[state] = blocks
-        self.is_stopped = self.loads_ahead  # no place is kept then
+        self.is_stopped = self._engine.facts.loads_ahead  # no place is kept then
         return True
 
     def _passes(self, held: HitState, tokens_to_compute: int) -> bool:
@@ -170,7 +178,7 @@ class Overtaking:
         return True
 
     def _is_long(self, tokens: int) -> bool:
-        return tokens >= self.step_tokens or self._compute_s(tokens) >= LONG_PREFILL_S
+        return tokens >= self._engine.facts.step_tokens or self._compute_s(tokens) >= LONG_PREFILL_S
 
     def _takes_kept_blocks(self, blocks: int) -> bool:
         if not (self._behind_loads or self._beginnings):
@@ -207,5 +215,5 @@ class Overtaking:
 
     def _is_over(self, since: Moment) -> bool:
         """Even an instant load is reported only behind the steps in flight, and those steps may be long."""
-        could_report = self._step > since.step + self.steps_in_flight + 1
+        could_report = self._step > since.step + self._engine.facts.steps_in_flight + 1
         return could_report and self._clock() >= since.seconds + self._limit_s

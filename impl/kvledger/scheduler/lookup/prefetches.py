@@ -27,8 +27,8 @@ class _WaitingHit:
 class WaitingHits:
     """`is_loading` says whether some request loads the block with this name."""
 
-    def __init__(self, is_loading: Callable[[bytes], bool]) -> None:
-        self.most_blocks = 0
+    def __init__(self, is_loading: Callable[[bytes], bool], most_blocks: int = 0) -> None:
+        self.most_blocks = most_blocks
         """The budget. With 0, nothing is prefetched."""
         self._is_loading = is_loading
         self._numbers = itertools.count()

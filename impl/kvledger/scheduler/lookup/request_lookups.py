@@ -10,26 +10,19 @@ ends, and begins there. If the guess was too high, or the lookup ended within vL
 Any engine may save the missed block while the request waits. So an old miss is *probed* with one question for that block.
 """
 
-import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.clock import real_clock
-from kvledger.errors import ProtocolError
-from kvledger.identity.names import BlockNames
-from kvledger.protocol import Ledger
-from kvledger.scheduler.lookup.hit_state import HitState
+from kvledger.scheduler.context import Context
+from kvledger.scheduler.lookup.hit_state import HitState, PendingLookup
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.request_options import Options
-from kvledger.settings.config import Settings
 from kvledger.tier import Tier
 from kvledger.times import ANSWER_VALID_S, MISS_VALID_S
 from kvledger.vllm_glue.compat import skips_hits
@@ -43,100 +36,21 @@ LATE_PROBES, PROBE_PAUSE_S = 3, 10.0
 """If so many probes in a row have missed their step, the next probe comes after this pause."""
 
 
-@dataclass(slots=True)
-class PendingLookup:
-    """The lookup of one waiting request, for its blocks from number `first` on.
-
-    `preemptions` is the request's count of preemptions when the lookup began.
-    """
-
-    request: "Request"
-    preemptions: int
-    first: int
-    lookup: Lookup
-    local: int
-    """How many of the request's blocks vLLM's own cache has. This is a guess until vLLM asks for the hit."""
-    noted: bool = False
-    """Whether `Hits` has told the ledger which blocks the lookup missed."""
-    was_awaited: bool = False
-    """Whether a step has waited for the answer."""
-    declined: bool = False
-    """Whether the hit was last judged not to be worth a load."""
-    tokens_in_all_tiers: int = 0
-    """If this lookup leaves out a slow tier: the tokens of the hit that was declined."""
-    probe: Lookup | None = None
-    """The newest question whether the store has got the missed block meanwhile."""
-    open_in_step: float = -math.inf
-    """The last step in which the request had to wait for one of these answers."""
-
-    @property
-    def newest(self) -> Lookup:
-        return self.probe or self.lookup
-
-    def fits(self, local: int, epoch: str, really_now: float) -> bool:
-        """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
-        return (
-            self.preemptions == self.request.num_preemptions
-            and self.first <= local
-            and self.lookup.epoch == epoch
-            and self.lookup.age_s(really_now) < ANSWER_VALID_S
-        )
-
-    def found(self) -> Sequence[bytes]:
-        """The names of the blocks that the store adds to vLLM's own hit. The blocks of a tail come last."""
-        whole = self.lookup.hashes[self.local - self.first : self.lookup.found]
-        return [*whole, *self.tail().values()] if self.lookup.tail_tokens else whole
-
-    def tail(self, tokens: int | None = None) -> dict[Piece, bytes]:
-        """The pieces behind the whole blocks of the hit, or of its first `tokens` tokens, with their names."""
-        lookup = self.lookup
-        if not isinstance(lookup, WholeLookup) or not lookup.plan.tail_unit:
-            return {}
-        plan = lookup.plan
-        end = plan.end(self.local) + (self.tokens(plan) if tokens is None else tokens)
-        if end % plan.tail_unit:
-            raise ProtocolError(f"vLLM resumes after {end} tokens, where no state can lie", action="EmitLoad")
-        pieces = [piece for piece in reversed(plan.end_pieces(end)) if piece.end > plan.floor(end)]
-        return {piece: lookup.name_of(piece) for piece in pieces}
-
-    def tokens(self, plan: GroupPlan) -> int:
-        """The number of tokens that the store adds to vLLM's own hit."""
-        whole = plan.end(self.first + self.lookup.found - self.local)
-        return whole + self.lookup.tail_tokens
-
-    def declined_tokens(self, plan: GroupPlan) -> int:
-        """The number of tokens that are stored, but that vLLM was not offered."""
-        found = self.tokens(plan)
-        offered = 0 if self.declined else found
-        return max(found, self.tokens_in_all_tiers) - offered
-
-
 class RequestLookups:
-    """Keeps one lookup for each waiting request. `is_cached` says whether vLLM's own cache has the block with a hash.
+    """Keeps one lookup for each waiting request.
 
     In one step, the scheduler's thread waits only for a limited time for all lookups together: the step's *allowance*.
     """
 
-    def __init__(
-        self,
-        *,
-        settings: Settings,
-        plan: GroupPlan,
-        names: BlockNames,
-        options: Options,
-        ledger: Ledger,
-        lookups: LookupService,
-        clock: Callable[[], float],
-        is_cached: Callable[[bytes], bool],
-        recheck_s: float = EVERY_S,
-    ) -> None:
-        self._plan = plan
-        self._names = names
-        self._options = options
-        self._ledger = ledger
+    def __init__(self, context: Context, lookups: LookupService, recheck_s: float = EVERY_S) -> None:
+        settings = context.settings
+        self._plan = context.plan
+        self._names = context.names
+        self._options = context.options
+        self._ledger = context.ledger
         self._lookups = lookups
-        self._clock, self._real_clock = clock, real_clock(clock)
-        self._is_cached = is_cached
+        self._clock, self._real_clock = context.clock, real_clock(context.clock)
+        self._is_cached = context.blocks.is_cached
         self._loads = settings.enable_lookup
         is_sync = self._loads and not settings.lookup_async
         self._step_wait_s = settings.lookup_timeout_s if is_sync else settings.lookup_wait_s
@@ -144,7 +58,7 @@ class RequestLookups:
         self._wait_allowance_s = self._step_wait_s
         self._is_patient = is_sync or settings.lookup_wait_s >= PATIENT_S
         wait = self._wait if self._is_patient else lambda _recheck: None
-        self.rechecks = Rechecks(lookups, ledger, self._real_clock, wait, recheck_s, plan)
+        self.rechecks = Rechecks(lookups, self._ledger, self._real_clock, wait, recheck_s, self._plan)
         self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
         self._asking: set[HitState] = set()
         self._step = 0

@@ -1,21 +1,18 @@
 """Turns the option `keep` and vLLM's hints into holds and soft pins, within one limit. Runs in the scheduler's thread."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from kvledger.cache.groups import GroupPlan
-from kvledger.faults import Faults
-from kvledger.keys import KeySpace
+from kvledger.clock import real_clock
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Kind, Settled
+from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns, TurnState
-from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.hints import Hints, read_hints
 from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.scheduler.retention.soft_pins import SoftPins
-from kvledger.settings.config import Settings
 
 MAX_OBJECTS = 1 << 18
 """Limits the time of one renewal."""
@@ -35,35 +32,29 @@ def _states(turn: Turn | None) -> set[int]:
     return set() if turn is None else {turn.resumed, *turn.ends, *turn.forks}
 
 
-@dataclass(kw_only=True)
 class Retention:
-    """A prefix is kept from the request's arrival on, and its time starts at the request's end."""
+    """A prefix is kept from the request's arrival on, and its time starts at the request's end. That needs a `client`."""
 
-    settings: Settings
-    plan: GroupPlan
-    keys: KeySpace
-    turns: Turns
-    options: Options
-    client: StoreClient | None
-    """None if the engine makes no lookups."""
-    faults: Faults
-    clock: Callable[[], float]
-
-    def __post_init__(self) -> None:
+    def __init__(self, context: Context, turns: Turns, client: StoreClient | None) -> None:
+        self.plan = context.plan
+        self.options = context.options
+        self.faults = context.faults
+        self.clock = real_clock(context.clock)
+        self.turns = turns
         self._running: set[KeptPrefix] = set()
         self._soft_pins = SoftPins()
         shards = self.plan.num_shards
-        self._max_blocks = min(self.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
+        self._max_blocks = min(context.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
         meaning = (
             f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
             "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"
         )
         self._give_way = partial(self.faults.record, "keep cut short", meaning)
         self._renewer: LeaseRenewer | None = None
-        if self.client is not None:
+        if client is not None:
             self._renewer = LeaseRenewer(
-                self.client,
-                self.keys,
+                client,
+                context.keys,
                 shards=shards,
                 max_blocks=self._max_blocks,
                 object_bytes=self.plan.shard_bytes,

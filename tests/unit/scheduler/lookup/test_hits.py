@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -16,9 +17,7 @@ from harness.memory_store import MemoryStore
 from kvledger.cache.groups import GroupPlan
 from kvledger.disk.folder import Folder
 from kvledger.errors import ProtocolError
-from kvledger.faults import Faults
-from kvledger.identity.adapters import Adapters
-from kvledger.identity.names import BlockNames, group_names
+from kvledger.identity.names import group_names
 from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
@@ -30,9 +29,11 @@ from kvledger.scheduler.lookup.overtaking import Room
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
-from kvledger.scheduler.request_options import Options
+from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.settings.config import Settings
 from kvledger.times import MISS_VALID_S
+from kvledger.vllm_glue import engine as glue
+from tests.support.contexts import make_context
 from tests.support.dict_tier import DictTier
 from tests.support.ledgers import OTHER, done, load, make_job, make_ledger, settle, store
 from tests.support.limits import HANG_S
@@ -70,20 +71,10 @@ class Engine:
         self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
         shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
-        names, options = BlockNames(plan, Adapters()), Options(Faults("test"))
-        lookups = RequestLookups(
-            **shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False
-        )
-        self.lookups, self.groups = lookups, len(plan.groups)
-        self.hits = Hits(
-            **shared,
-            lookups=lookups if asks else None,
-            meter=self.meter,
-            forget=lambda *told: self.forgotten.append(told),
-            form=Form(),
-            token_s=lambda: 0.01,
-            **({} if shares_loads else {"shares_loads": False}),
-        )
+        context = make_context(**shared, meter=self.meter, no_local_cache=None if shares_loads else NoLocalCache())
+        context.observer.token_time = SimpleNamespace(seconds=0.01)
+        self.lookups, self.groups = RequestLookups(context, self.service), len(plan.groups)
+        self.hits = Hits(context, self.lookups if asks else None, lambda *told: self.forgotten.append(told), 0)
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
         tokens = self.hits.match(self.state(request), local, 0).tokens
@@ -883,7 +874,7 @@ class TestAPrefetch:
         assert e.service.counters.asked == asked
 
     def test_needs_no_lookup_at_the_arrival_behind_an_empty_step(self, e):
-        e.hits.overtaking.step_tokens = 1
+        e.hits._engine.facts = glue.Facts(step_tokens=1)
         e.hits.new_step()
         e.hits.arrived(e.state(e.a))
         assert e.service.counters.asked == 0

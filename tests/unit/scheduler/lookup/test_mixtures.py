@@ -18,8 +18,7 @@ from harness.memory_store import MemoryStore
 from kvledger.cache.groups import Group
 from kvledger.faults import Faults
 from kvledger.health import Health
-from kvledger.identity.adapters import Adapters
-from kvledger.identity.names import BlockNames, group_names
+from kvledger.identity.names import group_names
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
@@ -29,9 +28,9 @@ from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.settings.loading import load_settings
+from tests.support.contexts import make_context
 from tests.support.ledgers import make_job, make_ledger
 from tests.support.limits import HANG_S
 from tests.support.lookups import Store
@@ -178,15 +177,8 @@ class World:
         )
         given = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "lookup_async": False}
         shared: Any = {"settings": load_settings(given, {}), "plan": self.plan, "ledger": ledger, "clock": lambda: 0.0}
-        names, options = BlockNames(self.plan, Adapters()), Options(Faults("test"))
-        asked = RequestLookups(**shared, names=names, options=options, lookups=self.service, is_cached=lambda _: False)
-        hits = Hits(
-            **shared,
-            lookups=asked,
-            meter=self.meter,
-            form=self.keys.form,
-            forget=lambda *told: self.forgotten.append(told),
-        )
+        context = make_context(**shared, meter=self.meter, keys=self.keys)
+        hits = Hits(context, RequestLookups(context, self.service), lambda *told: self.forgotten.append(told), 0)
         new.gate.close()
         self.service.ask([b"zz\0"], "e")
         assert new.gate.reached.wait(HANG_S)

@@ -1,18 +1,22 @@
 """The limits of each wait, on a clock that the tests move. A token takes 60 µs, as for Llama 70B on eight GPUs."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.overtaking import Overtaking, Room
+from kvledger.vllm_glue.engine import Engine, Facts
 
 LIMIT_S, LONG = 0.3, 32768
 
 
 class Queue(Overtaking):
-    def __init__(self, limit_s=LIMIT_S):
+    def __init__(self, limit_s=LIMIT_S, loads_ahead=False):
         self.now = 0.0
-        super().__init__(limit_s, lambda: self.now, lambda: 60e-6)
-        self.steps_in_flight = 2
+        super().__init__(
+            limit_s, lambda: self.now, lambda: 60e-6, Engine(Facts(steps_in_flight=2, loads_ahead=loads_ahead))
+        )
         self.prefill = HitState(None, order=(1, 0.0))
         self.later = HitState(None, order=(0, 99.0))
         self.room = lambda: Room(places=2, blocks=100)
@@ -109,8 +113,8 @@ def test_a_hit_loads_without_a_place_only_into_spare_blocks_and_behind_loads_fro
     [(Room(3, 100), False, False), (Room(2, 100), False, True), (Room(3, 99), False, True), (Room(3, 100), True, True)],
 )
 def test_a_waiting_prefill_keeps_its_place_and_its_blocks(room, loads_ahead, stops):
-    queue = Queue()
-    queue.room, queue.loads_ahead = lambda: room, loads_ahead
+    queue = Queue(loads_ahead=loads_ahead)
+    queue.room = lambda: room
     queue.hit()
     assert queue.holds_back(queue.prefill, LONG, 90)
     assert (queue.is_stopped or queue.has_no_place(queue.later) or queue.holds_back(queue.later, 1, 10)) == stops
@@ -129,8 +133,7 @@ def test_a_waiting_prefill_keeps_its_place_and_its_blocks(room, loads_ahead, sto
     ("limit_s", "loads_ahead", "stops"), [(LIMIT_S, False, True), (0, False, False), (LIMIT_S, True, False)]
 )
 def test_each_earlier_request_keeps_one_place(wait, limit_s, loads_ahead, stops):
-    queue = Queue(limit_s)
-    queue.loads_ahead = loads_ahead
+    queue = Queue(limit_s, loads_ahead)
     wait(queue)
     assert not queue.has_no_place(queue.later)
     wait(queue)
@@ -155,8 +158,7 @@ def test_a_load_that_hangs_keeps_a_place_as_long_as_its_prefill_would_and_for_th
 
 @pytest.mark.parametrize(("order", "stops"), [((-1, 100.0), True), ((0, 100.0), False), ((1, 0.0), False)])
 def test_only_a_more_urgent_load_keeps_its_place_whatever_the_settings_are(order, stops):
-    queue = Queue(limit_s=0)
-    queue.loads_ahead = True
+    queue = Queue(limit_s=0, loads_ahead=True)
     queue.room = lambda: Room(places=1)
     queue.loads(HitState(None, order=order), 16, 1, 0.01, None)
     assert queue.has_no_place(queue.later) == stops
@@ -240,3 +242,17 @@ def test_one_load_from_a_tier_is_enough_to_keep_a_hit_without_a_place_waiting():
         queue.loads(HitState(None), 16, 1, 0.01, tier)
         allowed.append(queue.may_load_without_place(1))
     assert allowed == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("facts", "room"),
+    [
+        (Facts(), Room()),
+        (Facts(has_queue=True), Room(3, 70, spare_blocks=20)),
+        (Facts(has_queue=True, is_by_priority=True), Room(3, 70, spare_blocks=-31)),
+    ],
+)
+def test_hits_without_a_place_leave_half_of_the_cache_free_and_with_priorities_all(facts, room):
+    pool = SimpleNamespace(num_gpu_blocks=101, get_num_free_blocks=lambda: 70)
+    engine = SimpleNamespace(facts=facts, pool=pool, free_places=lambda: 3)
+    assert Overtaking(LIMIT_S, float, float, engine).room() == room

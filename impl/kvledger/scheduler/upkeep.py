@@ -1,0 +1,200 @@
+"""What the scheduler side does beside the protocol: it keeps prefixes, ages objects, and accounts for requests.
+
+No answer depends on any of this. So an error in one part becomes a fault, and the other parts still hear of the event.
+"""
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from kvledger.disk.place import folder_path
+from kvledger.mooncake.master_metrics import Space
+from kvledger.protocol import (
+    Job,
+    Settled,
+    Use,
+)
+from kvledger.scheduler import receipts
+from kvledger.scheduler.accounts import Accounts
+from kvledger.scheduler.admissions import Admissions
+from kvledger.scheduler.context import Context
+from kvledger.scheduler.conversations.superseder import Superseder
+from kvledger.scheduler.conversations.turns import Turns, TurnState
+from kvledger.scheduler.lookup.hits import AcceptedLoad
+from kvledger.scheduler.lookup.reasons import Reason
+from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.scheduler.record.key import RecordKey
+from kvledger.scheduler.record.prefills import Prefills
+from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_state import Admission, RequestState
+from kvledger.scheduler.retention.requests import Retention
+from kvledger.scheduler.uses import Uses
+from kvledger.tiers.watched import WatchedTier
+from kvledger.vllm_glue import writes
+
+if TYPE_CHECKING:
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
+
+
+class Store(NamedTuple):
+    """What lies behind the lookups. `read_space` asks the master how full its memory is."""
+
+    tiers: Sequence[WatchedTier] = ()
+    read_space: Callable[[], Space | None] = lambda: None
+    tells_of_space: bool = False
+    """Whether that answer shows when the store begins to lose objects."""
+    prefetch_blocks: int = 0
+
+
+class Upkeep:
+    """Has one method for each event in a request's life. Without a `store`, it ages no objects and writes no record."""
+
+    def __init__(
+        self,
+        context: Context,
+        store: Store | None,
+        lookups: LookupService | None,
+        most_saved: Callable[["Request"], int],
+        *,
+        saves_prompts: bool,
+    ) -> None:
+        settings, plan = context.settings, context.plan
+        self._context = context
+        self._most_saved = most_saved
+        self._saves_prompts = saves_prompts  # the prefill engine sees each turn of a decode engine
+        self._follows_states = plan.slides and (saves_prompts or lookups is not None)
+        self._in_retention = context.faults.contained("retention")
+        self._in_uses = context.faults.contained("noting a use")
+        self._in_accounts = context.faults.contained("the account of a request")
+        # An engine that only saves uses its lookup thread for rechecks alone.
+        self._client = lookups.client if lookups is not None and settings.enable_lookup else None
+        self._turns = Turns(plan, context.names, context.options, decoded=settings.save_decode_cache)
+        self._accounts = Accounts(context)
+        self.retention = Retention(context, self._turns, self._client)
+        self.superseder: Superseder | None = None
+        self._uses: Uses | None = None
+        self._record: RequestRecord | None = None
+        if store is not None:
+            self.use_tiers(store.tiers)
+            if store.tells_of_space:
+                self.use_memory(store.read_space)
+            if settings.record_dir is not None and plan.groups:
+                self.start_record(folder_path(settings.record_dir), store)
+
+    def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
+        context = self._context
+        if self._follows_states:
+            writable = [watched.tier for watched in tiers if watched.tier.is_writable]
+            self.superseder = Superseder(context.plan, context.keys, writable, context.meter, context.faults)
+        if context.plan.groups and (tiers or self.superseder):
+            superseder = self.superseder if self._saves_prompts else None
+            self._uses = Uses(context.ledger, context.keys.form, superseder, has_keepers=bool(tiers))
+
+    def use_memory(self, read_space: Callable[[], Space | None]) -> None:
+        """Superseded states shall leave the store's memory before it is full."""
+        if self.superseder is not None and self._client is not None:
+            self.superseder.use_memory(self._client, read_space)
+
+    def start_record(self, directory: Path, store: Store) -> None:
+        """For `kvledger explain` and `kvledger plan`."""
+        if self._record is not None:
+            return
+        context = self._context
+        settings, plan, keys, has_cache = context.settings, context.plan, context.keys, context.blocks.get_hashes
+        disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
+        facts = EngineFacts(settings, plan, keys, self._client, store.read_space, disks, has_cache=has_cache)
+        self._accounts.are_for_all = True
+        key = RecordKey(settings, keys, self._client, store.tiers, directory)
+        prefills = Prefills(plan, context.adapters, self._most_saved)
+        self._record = RequestRecord(
+            directory, plan, keys, self._turns, facts, context.faults, prefills=prefills, current_key=key.current
+        )
+
+    def arrived(self, state: RequestState) -> Sequence[bytes]:
+        """Returns the blocks that the request wants to keep, and that the store may have lost."""
+        # A client or a proxy may send a receipt back. A connector that returns the request's parameters would repeat our key.
+        writes.hide_from_connectors(state.request, receipts.KEY)
+        with self._in_retention:
+            state.kept_prefix = self.retention.arrived(state.turn)
+            if state.kept_prefix:
+                return self.retention.without_lease(state.kept_prefix)
+        return ()
+
+    def offered(self, state: RequestState, local: int, tokens: int, reason: Reason) -> None:
+        with self._in_accounts:
+            self._turns.ask_for_shared_state(state.request, local + tokens)
+            self._accounts.offered(state, local, tokens, reason)
+
+    def admitted(self, state: RequestState, load: AcceptedLoad | None) -> None:
+        with self._in_accounts:
+            self._accounts.admitted(state, load)
+
+    def scheduled(self, output: "SchedulerOutput", saves: Sequence[Job], admissions: Admissions) -> None:
+        with self._in_accounts:
+            self._accounts.scheduled(output.num_scheduled_tokens)
+        if self._uses is not None:
+            self._uses.emitted(saves)
+        if self._context.plan.slides:
+            for new in output.scheduled_new_reqs:
+                admission = admissions.get(new.req_id)
+                if admission is not None and admission.state.turn.first_hit is None:
+                    self._note_first_hit(admission.state.turn, new.num_computed_tokens)
+
+    def _note_first_hit(self, state: TurnState, tokens: int) -> None:
+        """This cannot wait for the request's end, because a long answer outlasts the lease of its hit."""
+        state.first_hit = tokens
+        if self.superseder is not None and tokens:
+            with self._in_uses:
+                turn = self._turns.of(state, state.request.num_tokens)
+                if turn is not None and turn.resumed:
+                    self.superseder.hit(turn, self._context.ledger.epoch)
+
+    def loaded(self, state: RequestState, settled: Settled) -> None:
+        with self._in_accounts:
+            self._accounts.loaded(state, settled)
+
+    def saved(self, settled: Settled, admission: Admission | None) -> None:
+        with self._in_retention:
+            self.retention.settled(settled, admission.state.kept_prefix if admission else None)
+        if self._uses is not None:
+            self._uses.settled(settled)
+
+    def receipt(self, state: RequestState | None) -> dict[str, Any] | None:
+        with self._in_accounts:
+            return self._accounts.receipt(state)
+        return None
+
+    def finished(self, state: RequestState, last_saves: Sequence[Job]) -> None:
+        request = state.request
+        if self._uses is not None:
+            with self._in_uses:
+                turn = self._turns.of(state.turn, request.num_computed_tokens)
+                self._uses.finished(turn, state.last_load, last_saves)
+        if self._record is not None:
+            with self._context.faults.contained("the record of requests"):
+                self._record.add(request, self._context.names.hashes(request), self._context.ledger.epoch, state)
+        with self._in_retention:
+            self.retention.finished(state.kept_prefix)
+        with self._in_accounts:
+            self._accounts.ended(state)
+
+    def epoch_began(self) -> None:
+        self.retention.reset(self._context.ledger.epoch)
+
+    @property
+    def has_uses(self) -> bool:
+        """Whether the engine needs a step to tell its ranks what ended requests have used."""
+        return self._uses is not None and self._uses.are_ready
+
+    def take_uses(self) -> tuple[Use, ...]:
+        if self._uses is not None and self._uses.are_ready:
+            with self._in_uses:
+                return self._uses.take()
+        return ()
+
+    def close(self) -> None:
+        for part in (self.retention, self._record, self.superseder):
+            if part is not None:
+                part.close()

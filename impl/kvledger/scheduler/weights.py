@@ -1,0 +1,153 @@
+"""Follows what changes the KV of a running engine without a trace in the block hashes: weights, adapters and encoded media."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from kvledger.identity import unhashed
+from kvledger.identity.old_media import OldMedia
+from kvledger.identity.rank_calls import Effect, effect_of, name_of, wakes_weights
+from kvledger.identity.ranks import Ranks
+from kvledger.identity.written_adapters import WrittenAdapters
+from kvledger.protocol import Ledger
+from kvledger.scheduler.context import Context
+from kvledger.scheduler.epochs import Epoch, Epochs
+
+if TYPE_CHECKING:
+    from vllm.config import LoRAConfig
+    from vllm.v1.core.sched.output import SchedulerOutput
+    from vllm.v1.request import Request
+
+
+class Weights:
+    """Hears of calls to the ranks, resets and requests. `follow` then says whether the keys change.
+
+    `drop_lookups` is called when an adapter's blocks get new names.
+    """
+
+    def __init__(self, context: Context, drop_lookups: Callable[[], None]) -> None:
+        engine = context.engine
+        self.adapters = context.adapters
+        self.old_media = OldMedia(engine.encoded_media)
+        self._context = context
+        self._grades = context.confirmed.marks.weights
+        self._drop_lookups = drop_lookups
+        self._not_empty: set[str] = set()
+        self.start(Ranks(engine), engine.facts.adapters if engine.has_core else None)
+
+    def start(self, ranks: Ranks, lora: "LoRAConfig | None") -> None:
+        """These ranks hold the weights that the namespace stands for."""
+        settings = self._context.settings
+        self.ranks = ranks
+        if not self._context.plan.groups:
+            ranks.obstacle = "this engine neither saves nor loads"
+        elif settings.read_weights:
+            ranks.start()
+        version, faults = self._context.engine.weight_version, self._context.faults
+        self.epochs = Epochs(
+            settings.training_run, version, faults, ranks, fixed=settings.fixed_weights, outdate=self._outdate
+        )
+        if lora is not None:
+            self.adapters.numbers.capacity = lora.max_cpu_loras
+            if ranks.are_comparable:
+                self.adapters.written = WrittenAdapters(ranks, lora.max_loras)
+
+    def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
+        """The next epoch, if the keys change. Call this before a request uses the store, and before a forward."""
+        self.compare_adapters()
+        return self.epochs.follow(ledger, admitting=admitting)
+
+    def _outdate(self) -> None:
+        self._grades.outdate()
+        self.old_media.outdate()
+
+    def before_call(self, method: object, arguments: tuple[Any, ...]) -> bool:
+        """The engine is about to call its ranks. False if `ranks_called` need not hear of that call."""
+        name = name_of(method)
+        effect = effect_of(name, arguments)
+        if effect is Effect.UNKNOWN and (name in self._context.settings.read_only_calls or self._is_empty(method)):
+            return False
+        if effect is not Effect.NONE or wakes_weights(name, arguments) is False:
+            self.epochs.before_change(is_known=effect is Effect.WRITES)
+            self.adapters.written.expect_write()
+        elif name in ("add_lora", "pin_lora"):
+            self.compare_adapters()  # later, what vLLM has loaded from files would look written
+        return True
+
+    def _is_empty(self, method: object) -> bool:
+        """Only the answer no is kept, because a call may replace a method."""
+        if not isinstance(method, str) or method in self._not_empty:
+            return False
+        if not self.ranks.is_empty(method):
+            self._not_empty.add(method)
+        return method not in self._not_empty
+
+    def ranks_called(self, method: object, arguments: tuple[Any, ...], worked: bool) -> None:
+        """The engine has called a method of all its ranks. A call that has failed may still have changed some ranks."""
+        name = name_of(method)
+        effect = effect_of(name, arguments)
+        self.ranks.called(name, arguments, worked=worked)
+        if effect is not Effect.NONE:
+            self.adapters.may_be_dropped()
+            tell = self.epochs.weights_written if effect is Effect.WRITES else self.epochs.unknown_call
+            tell(f"the call {name}")
+        elif name == "wake_up":
+            self.hint()
+        elif name == "add_lora":
+            if worked:
+                self.adapters.added(*arguments)
+            elif len(arguments) == 1 and hasattr(arguments[0], "lora_int_id"):  # else no rank has begun
+                self.adapters.failed_to_add(*arguments)
+        elif name == "remove_lora":
+            if worked:
+                self.adapters.removed(*arguments)
+            else:
+                self.adapters.written.may_be_removed()
+                self.adapters.may_be_dropped()
+
+    def hint(self) -> None:
+        """vLLM resets its cache, or has woken up. A trainer may have written without a call, or may do so next.
+
+        A running server reads at once, because people time the first hit after a reset, and no trainer shares its process.
+        """
+        if self.ranks.are_comparable and self.ranks.are_serving():
+            self.epochs.hint(at_once=True)
+            return
+        self.adapters.written.expect_write()
+        self.epochs.hint()
+
+    def compare_adapters(self) -> None:
+        written = self.adapters.written.compare(self.adapters.numbers.in_use())
+        if written is not None:
+            self._grades.outdate_adapters(written.paths)
+            self.old_media.outdate_adapters()
+            self._drop_lookups()
+            if written.is_update:
+                self.epochs.adapter_written()
+
+    def step_ended(self, output: "SchedulerOutput") -> None:
+        """The ranks load an adapter in the first step that needs it."""
+        if loras := [new.lora_request for new in output.scheduled_new_reqs if new.lora_request]:
+            self.adapters.written.loaded(loras)
+
+    def arrived(self, request: "Request") -> None:
+        """vLLM has a new request, and has not yet looked into its cache."""
+        unhashed.separate(request, self._context.faults)
+        if request.lora_request is not None:
+            self.adapters.arrived(request)
+        self._context.names.note(request)
+
+    def admitted(self, request: "Request", *, has_load: bool) -> None:
+        """vLLM is about to send the request to the ranks. Without a load of kvledger, another connector may load."""
+        self._context.names.note(request)  # a streaming-input session may have new media
+        if self.old_media.are_in(request):
+            self._context.confirmed.reads_old_media(request)
+        trusts_siblings = self.epochs.trusts_siblings and not self.adapters.written.has(request.lora_request)
+        if not has_load and not trusts_siblings:
+            self._context.confirmed.distrust_load(request)
+        unhashed.drop_late_delta(request, self._context.faults)
+        self.adapters.salt(request.lora_request)  # the adapter may have been unknown at the request's arrival
+
+    def finished(self, request: "Request") -> None:
+        """vLLM computes nothing more for the request."""
+        if request.lora_request is not None:
+            self.adapters.ended(request)

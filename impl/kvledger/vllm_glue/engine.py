@@ -1,0 +1,186 @@
+"""The one object that stands for vLLM in the scheduler's process: its facts, its events, and what no hook can ask of it."""
+
+import weakref
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from kvledger.vllm_glue import patches, reach
+from kvledger.vllm_glue.empty_steps import EmptySteps, has_own_process
+from kvledger.vllm_glue.patches import Events, StoppedQueue
+
+if TYPE_CHECKING:
+    from vllm.config import LoRAConfig, VllmConfig
+    from vllm.v1.core.block_pool import BlockPool
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
+    from vllm.v1.request import Request
+
+T = TypeVar("T")
+
+UNTOLD = "default"
+"""vLLM's version of the weights that it was started with."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """What does not change while the engine serves. The defaults allow nothing that needs a promise of vLLM."""
+
+    ranks: int = 1
+    steps_in_flight: int = 1
+    step_tokens: int = 8192
+    is_by_priority: bool = False
+    has_one_stage: bool = False
+    """A pipeline stage may copy a request's state several steps later, and no schedule shows that (contract H-25)."""
+    steps_alone: bool = False
+    """With data parallelism, engines that share experts must step together."""
+    hash_algorithm: str = "sha256"
+    adapters: "LoRAConfig | None" = None
+
+    # vLLM's scheduler shows the rest only when it binds its cache.
+    is_alone: bool = False
+    """vLLM has no other connector. Such a connector may use a freed block until its hooks of the next step have run."""
+    defers_frees: bool = False
+    """vLLM frees a block only after the outputs of the steps that use the block (contract G10, G38)."""
+    has_queue: bool = False
+    """False for a program that calls the hooks in a scheduler's place, and for a plugin's scheduler of its own design."""
+    loads_ahead: bool = False
+    """Whether the operator wants hits to load before they have a place (`--max-num-inflight-kv-loads`)."""
+
+    @classmethod
+    def of(cls, vllm_config: "VllmConfig") -> "Facts":
+        scheduler, parallel = vllm_config.scheduler_config, vllm_config.parallel_config
+        stages = parallel.pipeline_parallel_size
+        return cls(
+            ranks=stages * parallel.tensor_parallel_size * parallel.prefill_context_parallel_size,
+            steps_in_flight=vllm_config.max_concurrent_batches,
+            step_tokens=getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens,
+            is_by_priority=scheduler.policy == "priority",
+            has_one_stage=stages == 1,
+            steps_alone=parallel.data_parallel_size == 1,
+            hash_algorithm=str(vllm_config.cache_config.prefix_caching_hash_algo),
+            adapters=vllm_config.lora_config,
+        )
+
+
+class Engine:
+    """`core` is vLLM's EngineCore, or None if a program runs the scheduler or the hooks by itself.
+
+    The references to the core and the scheduler are weak, because a cycle would keep the model in memory after the engine's end.
+    """
+
+    _events: Events
+
+    def __init__(self, facts: Facts | None = None, core: Any = None) -> None:
+        self.facts = facts or Facts()
+        self.has_core = core is not None
+        self.pool: BlockPool | None = None
+        self._core: Callable[[], Any] = _weak(core)
+        self._core_with_version = self._core if self.has_core else None
+        self._scheduler: Any = None
+        self._manager: Any = None
+        self._stopped_queue: StoppedQueue | None = None
+
+    # -- events ------------------------------------------------------------
+
+    def listen(self, events: Events) -> None:
+        """The scheduler side's constructor calls this. The events of the pool and of steps begin with `bind`."""
+        self._events = events
+        if self.has_core:
+            core, facts = self._core(), self.facts
+            patches.listen(core.model_executor, patches.on_rank_call, events)
+            patches.listen(
+                core, EmptySteps, events, steps_in_flight=facts.steps_in_flight, steps_alone=facts.steps_alone
+            )
+
+    def bind_pool(self, pool: "BlockPool") -> None:
+        self.pool = pool
+        patches.listen(pool, patches.on_reset, self._events)
+        if self._events.pool is not None:
+            patches.listen(pool, patches.watch_pool, self._events.pool)
+
+    def bind(self, manager: "KVCacheManager", connector: object) -> None:
+        """vLLM's scheduler makes its cache after its connector, and then calls this."""
+        from vllm.v1.core.sched.scheduler import Scheduler
+
+        self._manager = manager
+        if (scheduler := reach.scheduler()) is None:
+            return
+        self._scheduler = weakref.proxy(scheduler)
+        patches.listen(scheduler, patches.on_step_output, self._events)
+        has_queue = isinstance(scheduler, Scheduler)
+        self.facts = replace(
+            self.facts,
+            is_alone=getattr(scheduler, "connector", None) is connector,  # a child's configuration shows no siblings
+            defers_frees=getattr(scheduler, "defer_block_free", False) is True,
+            has_queue=has_queue,
+            loads_ahead=has_queue and bool(getattr(scheduler.scheduler_config, "max_num_inflight_kv_loads", None)),
+        )
+
+    def reports_arrived(self) -> None:
+        """Without vLLM's scheduler, the ranks' reports are the only sign that a step has ended."""
+        if self._scheduler is None:
+            self._events.step_ended(None)
+
+    # -- the scheduler's queue and cache -----------------------------------
+
+    def free_places(self) -> int:
+        """How many more requests the batch can take. This and `stop_admissions` need `Facts.has_queue`."""
+        scheduler = self._scheduler
+        places = getattr(scheduler, "max_num_active_reqs", None) or scheduler.max_num_running_reqs
+        return int(places - len(scheduler.running) - scheduler.num_waiting_for_streaming_input)
+
+    def stop_admissions(self) -> None:
+        """A hook can only tell one request to ask later. vLLM then goes on through its whole queue, in each step."""
+        if not isinstance(self._manager.allocate_slots, StoppedQueue):
+            self._stopped_queue = StoppedQueue(self._manager)
+
+    def resume_admissions(self) -> None:
+        if self._stopped_queue is not None:
+            self._stopped_queue.resume()
+            self._stopped_queue = None
+
+    def blocks_of(self, request_id: str) -> Sequence[Sequence[Any]]:
+        """vLLM's own lists of block objects, one for each cache group."""
+        return () if self._manager is None else self._manager.get_blocks(request_id).blocks
+
+    def free_before_last_window(self, group: int, request: "Request") -> None:
+        """Give back the blocks of a DFlash group that lie before the window at the request's end (contract G28).
+
+        vLLM allocates a window before the end of a connector's hit, but the draft model never reads that much, and so the store
+        does not have it. Blocks that stay unloaded could get a hash in vLLM's cache. vLLM's own hits have no such blocks either.
+        """
+        if self._manager is not None:
+            of_group = self._manager.coordinator.single_type_managers[group]
+            of_group.remove_skipped_blocks(request.request_id, request.num_tokens)
+
+    # -- the core and its ranks --------------------------------------------
+
+    def weight_version(self) -> str:
+        """The version that vLLM was told last. A program may have built its core after its scheduler."""
+        if self._core_with_version is None:
+            self._core_with_version = _weak(reach.engine_core())
+        core = self._core_with_version()
+        return UNTOLD if core is None else str(core.get_weight_version())
+
+    def ask_ranks(self, question: Callable[..., T], arguments: tuple[Any, ...], timeout_s: float) -> list[T]:
+        """Run `question(worker, *arguments)` in each rank, after the steps in flight (contract G39)."""
+        answers: list[T] = self._core().model_executor.collective_rpc(question, timeout_s, arguments)
+        return answers
+
+    def has_own_process(self) -> bool:
+        return has_own_process(self._core())
+
+    def is_paused(self) -> bool:
+        """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""
+        return bool(self._core().is_scheduler_paused())
+
+    def are_weights_asleep(self) -> bool:
+        return "weights" in getattr(self._core().model_executor, "sleeping_tags", ())  # some executors never sleep
+
+    def encoded_media(self) -> Collection[str]:
+        """The identifiers of the media whose encoder output vLLM keeps. The cache of an encoder-decoder model keeps none."""
+        return getattr(self._core().scheduler.encoder_cache_manager, "cached", ()) if self.has_core else ()
+
+
+def _weak(core: Any) -> Callable[[], Any]:
+    return (lambda: None) if core is None else weakref.ref(core)

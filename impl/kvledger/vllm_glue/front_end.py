@@ -1,0 +1,141 @@
+"""The patches of vLLM's front end, which builds no connector and so has no hooks."""
+
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Protocol
+
+logger = logging.getLogger(__name__)
+
+
+@functools.cache
+def on_engine_config(callback: Callable[[Any], None]) -> None:
+    """Call back with vLLM's finished configuration, in the process that starts an engine.
+
+    vLLM builds connectors only after the weights have loaded. But `vllm serve` and `LLM` both load plugins, and then call
+    `create_engine_config`.
+    """
+    from vllm.engine.arg_utils import EngineArgs
+
+    create = EngineArgs.create_engine_config
+
+    @functools.wraps(create)
+    def create_and_tell(*args: Any, **kwargs: Any) -> Any:
+        vllm_config = create(*args, **kwargs)
+        callback(vllm_config)
+        return vllm_config
+
+    EngineArgs.create_engine_config = create_and_tell
+
+
+def filter_config_files(parser_class: Any, keep: Callable[[list[str]], list[str]]) -> None:
+    """Only the command `kvledger` installs this patch and the next."""
+    read = parser_class.load_config_file
+    parser_class.load_config_file = lambda parser, path: keep(read(parser, path))
+
+
+def before_the_server(command_class: Any, adjust: Callable[[Any], None]) -> None:
+    """vLLM's command parses the arguments once more, so only its sub-command sees the options that count."""
+    start_server = command_class.cmd
+
+    def adjust_and_start(options: Any) -> None:
+        adjust(options)
+        start_server(options)
+
+    command_class.cmd = staticmethod(adjust_and_start)
+
+
+class MediaWatcher(Protocol):
+    """See `identity/front_end.py`."""
+
+    def add(self, name: str, *, by_content: bool) -> None: ...
+
+    def mark(self, names: Sequence[str]) -> str: ...
+
+
+def watch_media(hashes: MediaWatcher, header: str) -> None:
+    """Tell of each media item's name, and send each request's mark in this header (contract G24). No hash changes."""
+    try:
+        _watch_renderer(hashes)
+        _watch_embeddings(hashes)
+        _mark_requests(hashes, header)
+    except (ImportError, AttributeError) as error:
+        logger.warning(
+            "kvledger cannot see how this vLLM names media (%s). Requests with media are neither stored nor loaded, unless "
+            "trust_media_names is set",
+            error,
+        )
+
+
+def _without_name(uuids: Mapping[str, Sequence[str | None]], modality: str, items: int) -> Iterable[bool]:
+    """For each item of the modality, whether the caller gave it no name."""
+    if len(given := uuids.get(modality) or ()) == items:
+        return [name is None for name in given]
+    # Some models derive items from those of another modality, such as the audio of a video.
+    return [not _names(uuids)] * items
+
+
+def _names(uuids: Mapping[str, Sequence[str | None]]) -> list[str]:
+    return [name for names in uuids.values() for name in names or () if name is not None]
+
+
+def _watch_renderer(hashes: MediaWatcher) -> None:
+    from PIL.Image import Image
+    from vllm.multimodal.hasher import _get_image_id_bytes
+    from vllm.multimodal.parse import parse_mm_uuids
+    from vllm.renderers.base import BaseRenderer
+    from vllm.utils.jsontree import json_iter_leaves
+
+    original = BaseRenderer._process_multimodal  # noqa: SLF001
+    signature = inspect.signature(original)
+    if not {"mm_data", "mm_uuids"} <= signature.parameters.keys():
+        raise AttributeError(f"_process_multimodal has the arguments {list(signature.parameters)}")
+
+    @functools.wraps(original)
+    def process_multimodal(*args: Any, **kwargs: Any) -> Any:
+        given = signature.bind(*args, **kwargs).arguments
+        uuids = parse_mm_uuids(given.get("mm_uuids"))
+        for name in _names(uuids):  # first: a call that fails may leave its items in vLLM's cache
+            hashes.add(str(name), by_content=False)
+        result = original(*args, **kwargs)
+        items = (getattr(item, "media", item) for item in json_iter_leaves(dict(given["mm_data"])))
+        named_in_exif = any(isinstance(item, Image) and _get_image_id_bytes(item) for item in items)
+        for modality, names in result["mm_hashes"].items():
+            for name, unnamed in zip(names, _without_name(uuids, modality, len(names)), strict=True):
+                hashes.add(str(name), by_content=unnamed and not named_in_exif)
+        return result
+
+    BaseRenderer._process_multimodal = process_multimodal  # noqa: SLF001
+
+
+def _watch_embeddings(hashes: MediaWatcher) -> None:
+    """Prompt embeddings beside media become items, too. vLLM hashes them outside `_process_multimodal`."""
+    from vllm.multimodal.hasher import MultiModalHasher
+
+    original = MultiModalHasher.hash_kwargs.__func__
+
+    @functools.wraps(original)
+    def hash_kwargs(*args: Any, **kwargs: Any) -> Any:
+        name = original(*args, **kwargs)
+        if kwargs.keys() == {"prompt_embeds"}:
+            hashes.add(name, by_content=True)
+        return name
+
+    MultiModalHasher.hash_kwargs = classmethod(hash_kwargs)
+
+
+def _mark_requests(hashes: MediaWatcher, header: str) -> None:
+    from vllm.v1.engine.input_processor import InputProcessor
+
+    original = InputProcessor.process_inputs
+
+    @functools.wraps(original)
+    def process_inputs(*args: Any, **kwargs: Any) -> Any:
+        request = original(*args, **kwargs)
+        if request.mm_features:
+            mark = hashes.mark([item.mm_hash or item.identifier for item in request.mm_features])
+            request.trace_headers = {**(request.trace_headers or {}), header: mark}
+        return request
+
+    InputProcessor.process_inputs = process_inputs
