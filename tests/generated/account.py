@@ -5,7 +5,7 @@ Where the keys depend on the moment at which kvledger looks at the weights, the 
 The account only demands saves and hits. The marks decide whether a save or a hit is right.
 """
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 
 from tests.generated.client import Client
 from tests.generated.story import TENSOR_ADAPTER, Setup, is_picture
@@ -25,7 +25,7 @@ def _pictures(client: Client) -> set[int]:
 
 
 class Account:
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, loading_adapters: Callable[[], set[int]]) -> None:
         self.has_changed = False
         """Whether the engine may ever have had other keys or adapters than at its start."""
         self.may_be_alone = False
@@ -37,12 +37,16 @@ class Account:
         """Since the last request began."""
         self._is_in_program = setup.in_program
         self._reads = setup.reads_weights
+        self._compares_adapters = setup.settings.get("read_weights", True)
         self._is_fixed = setup.settings.get("fixed_weights", False)
         self._has_run = "training_run" in setup.settings
         self._keeps_adapters = setup.flags.get("max_loras", 1) >= TENSOR_ADAPTER
         self._circle: tuple[str, Hashable] = ("the start's weights", START)
         self._weights = START
         self._adapter = ""
+        self._loading_adapters = loading_adapters
+        self._unread_adapters: set[int] = set()
+        """Adapters from files that count as written, because the program could change them before kvledger read them."""
         self._renamed: set[int] = set()
         """Weights that the engine may not name by their content."""
         self._replaced: set[int | str] = set()
@@ -67,6 +71,11 @@ class Account:
     @property
     def has_unread_update(self) -> bool:
         return self._has_news or bool(self._replaced)
+
+    def may_bypass(self, adapter: int) -> bool:
+        """Whether kvledger may be unable to identify the adapter, because only the ranks can tell its content."""
+        is_written = adapter == TENSOR_ADAPTER or adapter in self._unread_adapters
+        return is_written and not (self._reads and self._keeps_adapters)
 
     # -- requests ----------------------------------------------------------
 
@@ -100,9 +109,13 @@ class Account:
     def assign_circles(self) -> None:
         """To the requests since the engine was last idle."""
         for client in self._begun - self._excused:
-            if client.turn.adapter != TENSOR_ADAPTER:
+            if self.may_bypass(client.turn.adapter):
+                continue
+            if client.turn.adapter in self._unread_adapters:
+                client.circle = ("an adapter that counts as written", self, self._circle)
+            elif client.turn.adapter != TENSOR_ADAPTER:
                 client.circle = self._circle
-            elif self._reads and self._keeps_adapters:
+            else:
                 client.circle = ("an adapter without files", self._adapter, self._circle)
         self._clients.clear()
         self._begun.clear()
@@ -111,6 +124,7 @@ class Account:
     # -- calls -------------------------------------------------------------
 
     def written(self, weights: int) -> None:
+        self._doubt_loading_adapters()
         is_new = weights != self._weights
         self._replaced.add(self._weights)
         self._weights = weights
@@ -125,6 +139,7 @@ class Account:
             self._enter("equal new weights" if weights != START else "the start's weights", weights)
 
     def unknown_call(self) -> None:
+        self._doubt_loading_adapters()
         if not self._is_fixed:
             self.has_run_unknown_code = True
             self._leave()
@@ -134,15 +149,26 @@ class Account:
             self._leave()
 
     def new_adapter(self, name: str) -> None:
-        self.has_changed = True
+        self._doubt_loading_adapters()
         self.has_run_unknown_code = True
         self._replaced.add(self._adapter)
         self._adapter = name
         if name in self._replaced or self._circle[0] == OWN_KEYS:
             self._leave()
         self._may_be_written()
-        self._excused |= {client for client in self._begun if client.turn.adapter == TENSOR_ADAPTER}
-        self._old |= {conversation for conversation in self._cached if conversation[0] == TENSOR_ADAPTER}
+        self._outdate(TENSOR_ADAPTER)
+
+    def _doubt_loading_adapters(self) -> None:
+        """A program can write without a call, so kvledger needs a reading from the end of the adapter's first step."""
+        if self._is_in_program and self._compares_adapters:
+            for adapter in self._loading_adapters():
+                self._unread_adapters.add(adapter)
+                self._outdate(adapter)
+
+    def _outdate(self, adapter: int) -> None:
+        self.has_changed = True
+        self._excused |= {client for client in self._begun if client.turn.adapter == adapter}
+        self._old |= {conversation for conversation in self._cached if conversation[0] == adapter}
 
     def new_version(self) -> None:
         is_first = not self.has_unused_version
@@ -156,6 +182,7 @@ class Account:
     # -- resets ------------------------------------------------------------
 
     def cache_reset(self, *, is_done: bool) -> None:
+        self._doubt_loading_adapters()
         self._was_refused = not is_done
         if is_done:
             self._cached.clear()

@@ -13,7 +13,7 @@ from vllm.v1.request import Request
 from vllm.v1.serial_utils import run_method
 
 from tests.generated.story import TENSOR_ADAPTER, Finding
-from tests.published.engine import Engine, child_of
+from tests.published.engine import Engine, Step, child_of
 from tests.published.runner import Weights
 from tests.support import workers
 from tests.support.cores import give_core
@@ -164,6 +164,7 @@ class Core(EngineCoreProc):
         self._idle_state_callbacks = []
         self._weight_version = "default"
         self._start_checksum = self._model_checksum()
+        self._loading_steps: dict[int, Step] = {}
         if is_packed:
             self.workers[-1].pack()
         give_core(child_of(self.scheduler.connector).scheduler_side, self)
@@ -189,6 +190,11 @@ class Core(EngineCoreProc):
             for worker in self.workers:
                 if number not in worker.model.lora_manager.held:
                     worker.put_adapter(number, seed=100 + number)
+                    self._loading_steps[number] = self.batch_queue[-1]
+
+    def loading_adapters(self) -> set[int]:
+        """The adapters whose first step is still in flight."""
+        return {number for number, step in self._loading_steps.items() if any(step is one for one in self.batch_queue)}
 
     def check_sleep(self) -> None:
         if any(worker.was_read_in_sleep for worker in self.workers):

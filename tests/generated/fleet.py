@@ -373,7 +373,10 @@ class Fleet:
 
     def _check_receipt(self, number: int, client: Client) -> None:
         prefill = self._prefills[client.turn.engine].of[client.request]
-        shown = check_receipt(number, client, prefill, self._setup, has_store_failed=self._incidents.has_store_failed)
+        account = self._accounts[client.turn.engine]
+        shown = check_receipt(
+            number, client, prefill, self._setup, account, has_store_failed=self._incidents.has_store_failed
+        )
         self._seen.update(f"receipts: {one}" for one in shown)
 
     def _forget_prefills(self) -> None:

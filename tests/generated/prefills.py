@@ -7,6 +7,7 @@ from typing import Any
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
+from tests.generated.account import Account
 from tests.generated.client import Client
 from tests.generated.story import TENSOR_ADAPTER, Finding, Setup
 from tests.published.engine import Engine
@@ -69,7 +70,9 @@ def _sibling_loads(request: Request) -> int:
     return len(client.sibling_loads) if client else 0
 
 
-def check_receipt(number: int, client: Client, prefill: Prefill, setup: Setup, *, has_store_failed: bool) -> list[str]:
+def check_receipt(
+    number: int, client: Client, prefill: Prefill, setup: Setup, account: Account, *, has_store_failed: bool
+) -> list[str]:
     """Returns what the receipt has shown, for the statistics."""
     turn = client.turn
     is_owed = {"kvledger_receipt": turn.options.get("receipt") and prefill.start is not None}
@@ -93,13 +96,13 @@ def check_receipt(number: int, client: Client, prefill: Prefill, setup: Setup, *
         "from_other_connector": of_sibling,
         "computed": prefill.computed,
     }
-    reasons = _reasons(client, prefill, setup, has_store_failed=has_store_failed)
+    reasons = _reasons(client, prefill, setup, account, has_store_failed=has_store_failed)
     if not any(receipt == observed | {"reason": reason} for reason in reasons):
         raise Finding("wrong receipt", f"turn {number} has {receipt} instead of {observed} and one of {reasons}")
     return [receipt["reason"], *(name for name in observed if name.startswith("from_") and observed[name])]
 
 
-def _reasons(client: Client, prefill: Prefill, setup: Setup, *, has_store_failed: bool) -> list[str]:
+def _reasons(client: Client, prefill: Prefill, setup: Setup, account: Account, *, has_store_failed: bool) -> list[str]:
     """The reasons that the story allows."""
     turn = client.turn
     model = client.engine.model
@@ -110,7 +113,7 @@ def _reasons(client: Client, prefill: Prefill, setup: Setup, *, has_store_failed
         return [*reasons, "request_option"]
     if turn.skips_cache:
         return [*reasons, "needs_all_tokens"]
-    if turn.adapter == TENSOR_ADAPTER:  # the ranks may have dropped it, and it has no files
+    if turn.adapter == TENSOR_ADAPTER or account.may_bypass(turn.adapter):  # the ranks may have dropped it
         reasons.append("unknown_input")
     always_computed = model.config.num_prefill_lookahead_tokens + client.engine.scheduler.prefix_replay_tokens
     if prefill.computed <= model.common_block_tokens + always_computed:

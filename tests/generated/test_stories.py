@@ -2,7 +2,10 @@
 
 import json
 
+import pytest
+
 from tests.generated import draws
+from tests.generated.account import Account
 from tests.generated.shrink import shrink
 from tests.generated.story import Setup, Turn, as_json, texts_of
 
@@ -39,3 +42,14 @@ def test_a_story_shrinks_to_what_its_failure_needs():
     ]
     short = shrink(story, lambda candidate: any(turn.aborted for turn in candidate), limit_s=60)
     assert short == [Turn(adds=1, aborted="loading")]
+
+
+@pytest.mark.parametrize(
+    ("in_program", "slots", "loading", "excused"),
+    [(True, 1, {1}, [1]), (False, 1, {1}, []), (True, 3, {1}, []), (True, 1, set(), [])],
+)
+def test_a_reset_excuses_only_a_programs_loading_adapter_that_may_lack_a_slot(in_program, slots, loading, excused):
+    setup = {"deployment": {"model": "gpt-oss 120B", "ranks": 1}, "flags": {"max_loras": slots}, "trains": True}
+    account = Account(Setup.parse(setup | {"in_program": in_program}), lambda: loading)
+    account.cache_reset(is_done=True)
+    assert list(filter(account.may_bypass, (0, 1, 2))) == excused

@@ -25,7 +25,7 @@ class Trainer:
     def __init__(self, engine: Engine, setup: Setup) -> None:
         self.seen: Counter[str] = Counter()
         self.core = Core(engine, is_packed=setup.packed, is_in_program=setup.in_program)
-        self.account = Account(setup)
+        self.account = Account(setup, self.core.loading_adapters)
         self._engine = engine
         self._setup = setup
         self._is_calling = False
