@@ -21,7 +21,7 @@ class Pipeline(Rank):
         self.backend.objects = objects(*range(8))
         self.cache.zero_()
         load = StagedLoad(self.context, self.staging)
-        self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, batch_bytes=1)
+        self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, batch_bytes=1, below={}, prefetchers={})
 
     def accept(self, job_id, *blocks):
         self.ledger.accept(

@@ -116,12 +116,13 @@ def run_load(rank, direct, blocks, order):
         DirectLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, numbers, forms=forms), PASSED)
         return
     load = StagedLoad(rank.context, rank.staging)
-    queue = LoadQueue(load, lambda _: PASSED, threads=4, batch_bytes=1 << 20)
     names = tuple(bytes([number]) for number in numbers)
     (old,) = rank.context.tiers
     prefetcher = Prefetcher(rank.context, old, rank.staging)
-    load = TierLoad(rank.context, rank.staging, old, prefetcher)
-    queue.add_tier(old, Pieces(load, threads_per_job=4, batch_bytes=1 << 20), prefetcher)
+    pieces = Pieces(TierLoad(rank.context, rank.staging, old, prefetcher), threads_per_job=4, batch_bytes=1 << 20)
+    queue = LoadQueue(
+        load, lambda _: PASSED, threads=4, batch_bytes=1 << 20, below={old: pieces}, prefetchers={old: prefetcher}
+    )
     in_old = tuple(position for position, block in enumerate(blocks) if block.in_old_store)
     places = {"forms": forms, "from_disk": in_old, "tiers": (old.tier.name,) * len(in_old)}
     rank.ledger.accept(make_job(1, Kind.LOAD, block_ids=numbers, hashes=names, epoch="e", **places))

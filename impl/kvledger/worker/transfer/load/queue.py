@@ -5,7 +5,7 @@ its tier starts no further piece of that job. The other tiers go on, because vLL
 """
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from kvledger.protocol import Job, Kind, Result
 from kvledger.tiers.watched import WatchedTier
@@ -22,22 +22,27 @@ LOOK_AHEAD = 32
 class LoadQueue:
     """Thread-safe. The threads of the store's memory start all jobs, also those that only read lower tiers."""
 
-    def __init__(self, load: Transfer, fence_of: Callable[[int], Fence], *, threads: int, batch_bytes: int) -> None:
+    def __init__(
+        self,
+        load: Transfer,
+        fence_of: Callable[[int], Fence],
+        *,
+        threads: int,
+        batch_bytes: int,
+        below: Mapping[WatchedTier, Pieces],
+        prefetchers: Mapping[WatchedTier, Prefetcher],
+    ) -> None:
         self._load = load
         self._context = load.context
         self._ledger = load.context.ledger
         self._fence_of = fence_of
         # A job on a slow memory owner leaves a thread to the other jobs.
         self._memory = Pieces(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
-        self.below: dict[WatchedTier, Pieces] = {}
-        self._prefetchers: dict[WatchedTier, Prefetcher] = {}
+        self.below = below
+        self._prefetchers = prefetchers
         self._lock = threading.Lock()
         self._readers_wait = threading.Condition(self._lock)
         self._wakes = 0
-
-    def add_tier(self, tier: WatchedTier, pieces: Pieces, prefetcher: Prefetcher) -> None:
-        self.below[tier] = pieces
-        self._prefetchers[tier] = prefetcher
 
     def take(self, stopping: Callable[[], bool]) -> LoadPiece | None:
         """Wait for the next piece from the store's memory. None when `stopping()`."""

@@ -63,7 +63,9 @@ class StagedSave:
         *,
         refused_retry_s: float,
         sealers: Sealers | None = None,
+        keepers: Sequence[Keeper] = (),
     ) -> None:
+        self.keepers = keepers
         self.sealers = sealers or Sealers(1, compress=False)
         self.context = context
         self.staging = staging
@@ -74,7 +76,6 @@ class StagedSave:
         self._careful_until = -math.inf
         self._nan_generations = deque[int](maxlen=256)
         """Their later jobs may be queued before the scheduler side hears of the NaN."""
-        self.keepers: Sequence[Keeper] = ()
 
     # -- blocks to slots -----------------------------------------------------
 

@@ -10,9 +10,7 @@ from functools import partial
 from kvledger.background import WorkerThread
 from kvledger.disk.read_loop import compiled_reads
 from kvledger.tiers.watched import WatchedTier
-from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
-from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import TierLoad
 from kvledger.worker.transfer.load.pieces import MOST_BATCHES, LoadPiece, Pieces
 from kvledger.worker.transfer.load.queue import LoadQueue
@@ -25,26 +23,20 @@ BATCH_BYTES = 12 << 20
 NewThread = Callable[..., WorkerThread[LoadPiece]]
 
 
+def pieces_for_readers(load: TierLoad) -> Pieces:
+    """A short hit has smaller pieces, so that it still uses all threads."""
+    return Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES // MOST_BATCHES)
+
+
 class Readers:
-    def __init__(
-        self,
-        context: RankContext,
-        tier: WatchedTier,
-        staging: StagingArea,
-        queue: LoadQueue,
-        new_thread: NewThread,
-        prefetcher: Prefetcher,
-    ) -> None:
+    def __init__(self, context: RankContext, tier: WatchedTier, queue: LoadQueue, new_thread: NewThread) -> None:
         self._faults = context.faults
         self._tier = tier
         self._queue = queue
-        numbers = range(READERS * len(queue.below), READERS * (len(queue.below) + 1))
-        self.threads = [new_thread(f"read {number + 1}", take=partial(queue.take_from, tier)) for number in numbers]
+        first = READERS * context.tiers.index(tier) + 1
+        numbers = range(first, first + READERS)
+        self.threads = [new_thread(f"read {number}", take=partial(queue.take_from, tier)) for number in numbers]
         compiled_reads()  # now, so that the first hit need not wait for it
-        load = TierLoad(context, staging, tier, prefetcher)
-        # A short hit has smaller pieces, so that it still uses all threads.
-        pieces = Pieces(load, threads_per_job=READERS, batch_bytes=BATCH_BYTES // MOST_BATCHES)
-        queue.add_tier(tier, pieces, prefetcher)
 
     def silent_loads(self) -> set[int]:
         """Ids of the loads that are in a read which has taken too long. If no thread is left, the waiting loads fail."""

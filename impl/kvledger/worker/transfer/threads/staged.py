@@ -18,7 +18,7 @@ from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
-from kvledger.worker.transfer.load.loads import StagedLoad
+from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.load.queue import LoadQueue
 from kvledger.worker.transfer.save.staged import StagedSave
@@ -30,7 +30,7 @@ from kvledger.worker.transfer.threads.base import (
     load_thread_name,
     ranges_in_flight,
 )
-from kvledger.worker.transfer.threads.readers import BATCH_BYTES, READERS, Readers
+from kvledger.worker.transfer.threads.readers import BATCH_BYTES, READERS, Readers, pieces_for_readers
 
 PIECE_BYTES = 32 << 20
 """Of a load that is not long (`load/pieces.py`). Smaller pieces spread better over the threads, but cost more calls."""
@@ -59,29 +59,40 @@ class StagedThreads(TransferThreads):
         """Threads that end when their present work does."""
         shared = context.store.calls.shared
         copies = bool(context.tiers)  # copies between the tiers use the rows of saves
+        staging = self._staging(
+            is_used=saves or copies, allocate_shared=shared and shared.allocate, page_aligned=copies
+        )
+        load = self._memory_load(load_threads)
+        self.loads = [load]
+        self.keepers = [Keeper(context, tier, staging, is_loading) for tier in context.tiers]
         self.save = StagedSave(
             context,
-            self._staging(is_used=saves or copies, allocate_shared=shared and shared.allocate, page_aligned=copies),
+            staging,
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
             sealers=Sealers(load_threads, compress=settings.compression == "zstd"),
+            keepers=self.keepers,
         )
-        load = StagedLoad(context, self._staging(is_used=settings.enable_lookup, threads=load_threads))
-        self.loads = [load]
-        rows = len(load.staging) // (2 * load_threads)
-        ranges = ranges_in_flight(settings) // 3 // load_threads
-        load.batch_objects = max(1, min(load.batch_objects, rows, ranges))
-        self._load_queue = queue = LoadQueue(load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES)
+        prefetchers = {tier: keeper.prefetcher for tier, keeper in zip(context.tiers, self.keepers, strict=True)}
+        below = {
+            tier: pieces_for_readers(TierLoad(context, self._for_reads(tier_bytes), tier, prefetcher))
+            for tier, prefetcher in prefetchers.items()
+        }
+        self._load_queue = queue = LoadQueue(
+            load, fence_of, threads=load_threads, batch_bytes=PIECE_BYTES, below=below, prefetchers=prefetchers
+        )
         new_thread = partial(WorkerThread, run=queue.run, prepare=self._prepare, lost=self._piece_lost)
-        self.save.keepers = [Keeper(context, tier, self.save.staging, is_loading) for tier in context.tiers]
-        self._readers = [
-            Readers(context, tier, self._for_reads(tier_bytes), queue, new_thread, keeper.prefetcher)
-            for tier, keeper in zip(context.tiers, self.save.keepers, strict=True)
-        ]
+        self._readers = [Readers(context, tier, queue, new_thread) for tier in context.tiers]
         self.stages = {
             Kind.STORE: [[self._job_thread("store", Kind.STORE, self.save.gather)], [self._put_thread()]],
             Kind.LOAD: [[new_thread(load_thread_name(number), take=queue.take) for number in range(load_threads)]],
         }
+
+    def _memory_load(self, threads: int) -> StagedLoad:
+        staging = self._staging(is_used=self._settings.enable_lookup, threads=threads)
+        rows = len(staging) // (2 * threads)
+        ranges = ranges_in_flight(self._settings) // 3 // threads
+        return StagedLoad(self._context, staging, max(1, min(staging.batch_objects, rows, ranges)))
 
     def _staging(self, *, is_used: bool, **options: Any) -> StagingArea:
         """An area that no job uses has one row, for the self-test."""
