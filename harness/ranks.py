@@ -7,15 +7,18 @@ from typing import Any
 import torch
 
 from kvledger.cache.floats import Floats
+from kvledger.clock import running_time
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.join import store_health
 from kvledger.protocol import Job, Report, StepPlan
 from kvledger.settings.config import Settings
+from kvledger.worker.parts import RankParts
 from kvledger.worker.side import RankSide, StepResults
 
 
 class BareRank:
-    """A rank's side with one cache group, and vLLM's steps. `parts` are further arguments of `RankSide`."""
+    """A rank's side with one cache group, and vLLM's steps. `parts` are further arguments of `RankParts`."""
 
     limit_s = 30.0
     """The longest wait for the end of the open jobs."""
@@ -38,7 +41,9 @@ class BareRank:
         self.finished_loads: list[str] = []
         self.bad_blocks: list[int] = []
         """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
-        self.side = RankSide(settings=settings, rank=rank, keys=keys, client=client, **parts)
+        parts["clock"] = parts.get("clock") or running_time
+        parts["health"] = parts.get("health") or store_health(settings, f"rank {rank}", parts["clock"])
+        self.side = RankSide(RankParts(settings=settings, rank=rank, keys=keys, client=client, **parts))
         floats = {name: Floats(cache.dtype) for name, cache in caches.items() if cache.is_floating_point()}
         self.side.register({0: caches} if caches else {}, blocks, floats=floats)
 

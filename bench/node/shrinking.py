@@ -12,7 +12,7 @@ import torch
 
 from bench.node.gpu import PCIE_BYTES_PER_S
 from kvledger.settings.config import Settings
-from kvledger.worker import side
+from kvledger.worker import side  # noqa: F401 - imports all modules of a rank
 from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.layout import CacheLayout
 
@@ -43,5 +43,7 @@ def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
         time.sleep(len(block_ids) * layout.object_bytes * factor * BYTE_S)
         scatter(layout, block_ids, rows)
 
-    stack.enter_context(mock.patch.object(side, "beside_gpu", smaller))
+    for module in modules:
+        if hasattr(module, "beside_gpu"):
+            stack.enter_context(mock.patch.object(module, "beside_gpu", smaller))
     stack.enter_context(mock.patch.object(CacheLayout, "scatter", slower))

@@ -110,7 +110,7 @@ def test_ranks_compare_only_what_the_step_has_written_of_a_state(engines, second
         side, (*_, cache) = rank.connector.rank_side, rank.tensors.values()
         state = cache[3].view(torch.float32).view(-1)
         state.normal_(generator=torch.Generator().manual_seed(10 + rank.index))
-        side.bind(StepPlan(side._keys.agreement, samples=((1, 3),)))
+        side.bind(StepPlan(side.parts.keys.agreement, samples=((1, 3),)))
         state[: len(state) // 4].normal_(generator=torch.Generator().manual_seed(seed))
         side.submit_stores(forward_failed=False)
         samples += side.collect().samples

@@ -77,7 +77,7 @@ def test_a_rank_shares_memory_with_the_store_of_its_host_also_after_a_restart(cl
     cluster.store(2)
     first = cluster.store(host)
     engine = cluster.engine(host, **settings)
-    shared = engine.ranks[0].connector.rank_side._shared
+    shared = engine.ranks[0].connector.rank_side.parts.shared
     engine.serve("new", conversation(0), max_tokens=1)
     assert set(hosts_of(engine)) == {host}
     with frozen(first.pid):  # only the store's process could send the bytes

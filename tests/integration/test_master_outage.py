@@ -77,8 +77,8 @@ def uses_memory(engine, rng, folder):
 
 
 def has_noticed(engine):
-    sides = (engine.connector.scheduler_side._lookups, engine.ranks[0].connector.rank_side)
-    return all(side._health.is_away for side in sides)
+    lookups, rank = engine.connector.scheduler_side._lookups, engine.ranks[0].connector.rank_side
+    return lookups._health.is_away and rank.parts.health.is_away
 
 
 def transfers(engines):
@@ -90,7 +90,7 @@ def transfers(engines):
 def has_joined(engine):
     """By the metric of the scheduler side, and by the rank's client."""
     metric = engine.connector.scheduler_side._lookups.readings()[metrics.STORE_JOINED.series(metrics.SCHEDULER)]
-    return metric and engine.ranks[0].connector.rank_side._client.has_joined()
+    return metric and engine.ranks[0].connector.rank_side.parts.client.has_joined()
 
 
 @pytest.mark.parametrize("outage", [dead, frozen])

@@ -125,7 +125,7 @@ def test_a_poll_neither_waits_nor_loses_the_report_of_a_store(engines, monkeypat
 def test_a_cache_that_has_moved_since_its_registration_is_refused(engines):
     connector = engines().ranks[0].connector
     connector.on_kv_cache_ready()
-    layer = connector.rank_side._layouts[0].layers[-1]
+    layer = connector.rank_side.threads.layouts[0].layers[-1]
     layer.tensor.set_(layer.tensor.clone())
     with refuses("kv_caches", layer.name):
         connector.on_kv_cache_ready()

@@ -231,7 +231,7 @@ class TestLoadFaults:
         rank = make_rank(transfer_mode=mode, transfer_timeout_s=0.2, breaker_failures=1)
         names = {Kind.STORE: 99, Kind.LOAD: 2}
         with monkeypatch.context() as hung:
-            hung.setattr(rank.side, "_record_fence", lambda device: Fence(NeverPassed()))
+            hung.setattr(rank.side.parts, "record_fence", lambda device: Fence(NeverPassed()))
             rank.submit(job(1, kind, [4], [names[kind]], reply_to="a"))
             assert rank.side.wait_idle(HANG_S)  # without steps: its transfer would be given up at the same moment
         assert [(r.result, r.bad) for r in rank.reports()] == [(Result.FAILED, (0,))]
@@ -271,7 +271,7 @@ def no_slot(rank: Rank) -> None:
 
 
 def hung_device(rank: Rank) -> None:
-    rank.side._record_fence = lambda device: Fence(NeverPassed())
+    rank.side.parts.record_fence = lambda device: Fence(NeverPassed())
 
 
 def open_breaker(rank: Rank) -> None:

@@ -119,7 +119,7 @@ def test_a_load_does_not_wait_for_the_forward_of_its_step(make_rank, monkeypatch
         recorded.append("fence")
         return Fence(None)
 
-    monkeypatch.setattr(rank.side, "_record_fence", record)
+    monkeypatch.setattr(rank.side.parts, "record_fence", record)
     load = job(1, Kind.LOAD, [0], [0], reply_to="r")
     rank.side.bind(StepPlan(namespace=rank.keys.namespace, jobs=(load,)))
     recorded.append("forward")

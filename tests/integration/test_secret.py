@@ -315,6 +315,7 @@ class TestWhatOthersSee:
         serve_all(engine)
         rank, side = engine.ranks[0].connector, engine.connector.scheduler_side
         things = [side.keys, side.view(), vars(rank._sides), vars(rank.rank_side), rank.rank_side.threads.save.context]
+        things.append(vars(rank.rank_side.parts))
         shown = {
             "log": (caplog.text + "".join(capfd.readouterr())).encode(),
             "metrics": generate_latest(REGISTRY),

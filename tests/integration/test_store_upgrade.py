@@ -69,7 +69,7 @@ def loaded(engine, prompt=PROMPT) -> int:
 
 
 def old_stores(engine):
-    return engine.connector.scheduler_side.tiers[0], engine.ranks[0].connector.rank_side.tiers[0]
+    return engine.connector.scheduler_side.tiers[0], engine.ranks[0].connector.rank_side.parts.watched_tiers[0]
 
 
 def uses_old_store(engine) -> bool:

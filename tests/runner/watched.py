@@ -113,7 +113,7 @@ class RankWatch:
             self._log.add("job", job=job.job_id, kind=kind, blocks=whole_blocks)
             if job.kind is Kind.LOAD and job.reply_to.startswith(LOSES_AN_OBJECT):
                 keys = self._side.threads.save.context.objects.object_keys(job)
-                self._side._client.remove(keys[-1:])
+                self._side.parts.client.remove(keys[-1:])
         bind(plan)
 
     def _collect(self, collect):

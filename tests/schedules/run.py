@@ -25,7 +25,7 @@ from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
 from kvledger.protocol import Job, Kind
 from kvledger.settings.loading import load_settings
-from kvledger.worker import side as rank_side
+from kvledger.worker import parts as rank_parts
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory import staging
 from kvledger.worker.memory.copy_loop import CopyLoop, Unusable, compiled_loop
@@ -97,7 +97,7 @@ def _threads_with(folder, settings, context, *arguments, **options):
     keeper = SimpleNamespace(prefetcher=Prefetcher(context, tier, None))
     with mock.patch("kvledger.worker.transfer.threads.staged.Keeper", return_value=keeper):
         threads = StagedThreads(settings, replace(context, tiers=[tier]), *arguments, **options)
-    threads.save.keepers = ()
+    threads.keepers = threads.save.keepers = ()
     return threads
 
 
@@ -195,7 +195,7 @@ class Run:
         """Only loads see the folder. `RankTransfers` has no files, so only the bytes of this run are checked."""
         self.folder = Folder(self)
         self.recorder.stop()
-        exits.enter_context(mock.patch.object(rank_side, "StagedThreads", partial(_threads_with, self.folder)))
+        exits.enter_context(mock.patch.object(rank_parts, "StagedThreads", partial(_threads_with, self.folder)))
 
     def _close_file(self, shared):
         """A thread that `Over` has ended has not closed it."""

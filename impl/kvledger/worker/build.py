@@ -14,6 +14,7 @@ from kvledger.cache.floats import Floats
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layers import stored_layers
 from kvledger.cache.ranks import rank_number
+from kvledger.clock import running_time
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, connect_to_host
@@ -29,6 +30,7 @@ from kvledger.settings.config import Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence
+from kvledger.worker.parts import RankParts
 from kvledger.worker.side import RankSide
 from kvledger.worker.transfer.threads.base import load_threads
 
@@ -82,7 +84,7 @@ def make_rank_side(
         if rank == 0 and self_tests and not began_without:
             self_test(client, keys)
         shared = share_memory(attachment, settings, client, rank)
-        return RankSide(
+        parts = RankParts(
             settings=settings,
             rank=rank,
             replicas=plan.replicas,
@@ -90,16 +92,18 @@ def make_rank_side(
             keys=keys,
             client=client,
             health=health,
-            clock=clock,
+            clock=clock or running_time,
             record_fence=record_fence,
             shared=shared,
             tiers=tiers,
+            states=plan.states,
             state_groups=frozenset(group.index for group in plan.groups if group.slides),
             placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
             ranks=plan.num_ranks * max(1, vllm_config.parallel_config.data_parallel_size_local),
             saves=settings.saves_as(vllm_config.kv_transfer_config.kv_role),
         )
+        return RankSide(parts)
     except BaseException:
         client.close(shutdown_budget_s(settings.shutdown_timeout_s))
         raise
@@ -122,7 +126,7 @@ def register_caches(
         for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
             check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
             check_direct(device_type, installed_distribution())
-    side.register(stored, plan.num_blocks, plan.states, floats)
+    side.register(stored, plan.num_blocks, floats)
 
 
 def share_memory(

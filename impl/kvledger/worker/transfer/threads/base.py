@@ -7,7 +7,7 @@ The labels of metrics, and so the kinds of faults, call a thread a "lane".
 import abc
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,8 +17,10 @@ from kvledger.mooncake.host.cgroups import usable_cores
 from kvledger.protocol import Job, Kind
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
+from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.save.direct import DirectSave
 from kvledger.worker.transfer.save.staged import StagedSave
@@ -35,18 +37,76 @@ Stage = list[WorkerThread[Any]]
 """Threads that do the same."""
 
 
-class TransferThreads(abc.ABC):
+class RankThreads:
+    """What the hooks ask of a rank's threads. This class answers for a rank without a KV cache, which has no threads."""
+
+    device = torch.device("cpu")
+    layouts: Mapping[int, CacheLayout] = {}
+    keepers: Sequence[Keeper] = ()
+    stages: Mapping[Kind, list[Stage]] = {}
+    """What a job of each kind passes, one after the other."""
+
+    def current(self) -> Iterator[WorkerThread[Any]]:
+        """The threads that take work."""
+        for stages in self.stages.values():
+            for stage in stages:
+                yield from stage
+
+    def every(self) -> list[WorkerThread[Any]]:
+        """The current threads, and replaced threads that are still in a silent call."""
+        return [*self.current()]
+
+    def running(self) -> set[int]:
+        """Ids of the jobs that some thread is in, given up or not."""
+        return {job_id for thread in self.every() for job_id in running_jobs(thread)}
+
+    def register_blocks(self) -> None:
+        """Direct transfers: the store's client knows the memory of the KV cache from now on. Raises StoreError."""
+
+    def unregister_blocks(self) -> None:
+        """Undo `register_blocks`: other memory will lie at these addresses. Nothing may be on its way."""
+
+    def end_waiting(self) -> None:
+        """Staged transfers, once the threads have ended: report the jobs whose objects nobody will move any more."""
+
+    def quarantined_rows(self) -> int:
+        """Rows of staging memory in quarantine."""
+        return 0
+
+    def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:  # noqa: ARG002
+        """Why no job of this kind can be run now; empty if it can."""
+        return "no KV cache layers"
+
+    def dead_kinds(self) -> frozenset[Kind]:
+        return frozenset(Kind)
+
+    def breakers(self) -> dict[str, bool]:
+        """Whether saves and loads are held back after failures."""
+        return {}
+
+    def silent_loads(self) -> set[int]:
+        """Ids of the loads that are in a silent call (`silence.py`)."""
+        return set()
+
+    def discard(self, jobs: Iterable[Job]) -> None:
+        """Remove the objects of these saves, without holding up the step. This happens only after a bug or a NaN."""
+
+    def ask_to_stop(self) -> None:
+        """Each thread ends after its current work."""
+
+
+class TransferThreads(RankThreads, abc.ABC):
     """`fence_of` hands out what was recorded when a job was accepted, once."""
 
     save: StagedSave | DirectSave
     loads: list[Transfer]
-    stages: dict[Kind, list[Stage]]
-    """What a job of each kind passes, one after the other."""
 
     def __init__(self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence]) -> None:
         self._settings = settings
         self._context = context
         self._fence_of = fence_of
+        self.layouts = context.objects.layouts
+        self.device = context.objects.device
         self._silent: dict[WorkerThread[Any], Kind] = {}
         """Threads in a silent call, replaced or not."""
 
@@ -56,21 +116,8 @@ class TransferThreads(abc.ABC):
     def _report_lost(self, job_id: int, bad: tuple[int, ...]) -> None:
         """Report a job whose thread has died. Nobody knows what was moved."""
 
-    def register_blocks(self) -> None:  # noqa: B027
-        """Direct transfers: the store's client knows the memory of the KV cache from now on. Raises StoreError."""
-
-    def unregister_blocks(self) -> None:  # noqa: B027
-        """Undo `register_blocks`: other memory will lie at these addresses. Nothing may be on its way."""
-
-    def end_waiting(self) -> None:  # noqa: B027
-        """Staged transfers, once the threads have ended: report the jobs whose objects nobody will move any more."""
-
-    def _replace_silent(self) -> None:  # noqa: B027
+    def _replace_silent(self) -> None:
         """Staged transfers: give a new thread the place of each thread in a silent call."""
-
-    def quarantined_rows(self) -> int:
-        """Rows of staging memory in quarantine."""
-        return 0
 
     # -- for both modes ------------------------------------------------------
 
@@ -91,22 +138,10 @@ class TransferThreads(abc.ABC):
         )
 
     def _prepare(self) -> None:
-        device = self._context.objects.device
-        if device.type not in ("cpu", "meta"):
-            torch.get_device_module(device).set_device(device)
-
-    def current(self) -> Iterator[WorkerThread[Any]]:
-        """The threads that take work."""
-        for stages in self.stages.values():
-            for stage in stages:
-                yield from stage
-
-    def every(self) -> list[WorkerThread[Any]]:
-        """The current threads, and replaced threads that are still in a silent call."""
-        return [*self.current()]
+        if self.device.type not in ("cpu", "meta"):
+            torch.get_device_module(self.device).set_device(self.device)
 
     def breakers(self) -> dict[str, bool]:
-        """Whether saves and loads are held back after failures."""
         return {kind.value: not self._context.store_health.is_up(kind.value) for kind in Kind}
 
     def start(self, rank: int) -> None:
@@ -122,12 +157,10 @@ class TransferThreads(abc.ABC):
                 )
 
     def discard(self, jobs: Iterable[Job]) -> None:
-        """Remove the objects of these saves, without holding up the step. This happens only after a bug or a NaN."""
         keys = [key for job in jobs for key in self._context.objects.object_keys(job)]
         threading.Thread(target=self._context.store.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
 
     def silent_loads(self) -> set[int]:
-        """Ids of the loads that are in a silent call (`silence.py`)."""
         for ident in self._context.store.calls.silence.newly_silent():
             self._note_silent(ident)
         if not self._silent:
@@ -146,7 +179,6 @@ class TransferThreads(abc.ABC):
                 self._context.faults.record(f"{kind.value} call silent", meaning)
 
     def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:
-        """Why no job of this kind can be run now; empty if it can."""
         for stage in self.stages[kind]:
             alive = [thread for thread in stage if thread.alive]
             if not alive:
@@ -161,12 +193,7 @@ class TransferThreads(abc.ABC):
             kind for kind, stages in self.stages.items() if any(all(thread.over for thread in s) for s in stages)
         )
 
-    def running(self) -> set[int]:
-        """Ids of the jobs that some thread is in, given up or not."""
-        return {job_id for thread in self.every() for job_id in running_jobs(thread)}
-
     def ask_to_stop(self) -> None:
-        """Each thread ends after its current work."""
         for thread in self.current():
             thread.ask_to_stop()
         self._context.ledger.wake()

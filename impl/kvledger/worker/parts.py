@@ -1,0 +1,207 @@
+"""What a rank has before vLLM allocates the KV cache, and how these parts and that cache make the rank's threads."""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import torch
+
+from kvledger.cache.floats import Floats
+from kvledger.errors import ConfigError
+from kvledger.health import Health
+from kvledger.keys import KeySpace
+from kvledger.local_store.shared_memory import SharedMemory
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.placement import Placement
+from kvledger.observe.meter import Meter
+from kvledger.protocol import RankLedger
+from kvledger.settings.config import Settings
+from kvledger.silence import Silence
+from kvledger.tier import Tier
+from kvledger.tiers.watched import WatchedTier
+from kvledger.times import FENCE_SHARE, SLOT_SHARE
+from kvledger.vllm_glue.compat import StateParts
+from kvledger.worker.fence import Fence, record_fence
+from kvledger.worker.memory.budget import beside_gpu
+from kvledger.worker.memory.checksum import make_checksum
+from kvledger.worker.memory.copy_loop import Unusable
+from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.memory.layout import DEVICE_BYTES, CacheLayout
+from kvledger.worker.memory.nan_check import NanCheck
+from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.streams import CopyStreams, stream_count
+from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.load_times import LoadTimes
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
+from kvledger.worker.transfer.objects import RankObjects
+from kvledger.worker.transfer.store.batches import StoreBatches
+from kvledger.worker.transfer.store.calls import RANGES_PER_CALL, StoreCalls
+from kvledger.worker.transfer.store.locations import Locations
+from kvledger.worker.transfer.store.shared import SharedReads
+from kvledger.worker.transfer.threads.base import LOAD_THREADS, TransferThreads
+from kvledger.worker.transfer.threads.direct import DirectThreads
+from kvledger.worker.transfer.threads.staged import StagedThreads
+
+logger = logging.getLogger(__name__)
+
+KvCaches = Mapping[int, Mapping[str, torch.Tensor]]
+"""By cache group, the tensor of each layer."""
+
+
+@dataclass(kw_only=True, eq=False, repr=False)
+class RankParts:
+    """What a rank's hooks share with its threads. `ranks` is the number of ranks that share this host's memory."""
+
+    settings: Settings
+    rank: int
+    keys: KeySpace
+    client: StoreClient
+    health: Health
+    clock: Callable[[], float]
+    replicas: int = 1
+    whole_loads: bool = False
+    record_fence: Callable[[torch.device], Fence] = record_fence
+    shared: SharedMemory | None = None
+    placement: Placement | None = None
+    load_threads: int = LOAD_THREADS
+    tiers: Sequence[Tier] = ()
+    states: Mapping[str, StateParts] = field(default_factory=dict)
+    state_groups: frozenset[int] = frozenset()
+    saves: bool = True
+    ranks: int = 1
+
+    def __post_init__(self) -> None:
+        settings, faults, clock = self.settings, self.health.faults, self.clock
+        if settings.is_direct and (self.keys.secrets or self.tiers):
+            raise ConfigError(
+                "transfer_mode", "direct", "direct transfers cannot seal objects or use tiers; set it to staged"
+            )
+        stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if settings.is_direct else 0.0)
+        self.ledger = LockedRankLedger(
+            RankLedger(rank=self.rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
+        )
+        self.client.count_faults_in(faults)
+        self.meter = Meter(clock)
+        self.watched_tiers = [
+            WatchedTier(tier, settings, faults, self.meter, str(self.rank), clock) for tier in self.tiers
+        ]
+        self.load_times = LoadTimes(clock)
+        self.locations = Locations()
+        self.nan_blocks = deque[tuple[int, int]]()
+
+    def make_threads(
+        self,
+        kv_caches: KvCaches,
+        num_blocks: int,
+        floats: Mapping[str, Floats],
+        fence_of: Callable[[int], Fence],
+        is_loading: Callable[[], bool],
+    ) -> TransferThreads:
+        """The threads have their registered memory, but are not started yet."""
+        objects = self._objects(self._layouts(kv_caches, num_blocks), floats)
+        context = self._context(objects)
+        row_bytes = objects.largest.object_bytes + objects.bytes_beside_kv
+        if objects.device.type not in ("cpu", "meta"):
+            streams = CopyStreams(objects.device, stream_count(max(DEVICE_BYTES, row_bytes)), context.fence_timeout_s)
+            for layout in objects.layouts.values():
+                layout.streams = streams
+        self._log_layouts(objects)
+        settings = self.settings.fitted_to(row_bytes)
+        if self.settings.is_direct:
+            return DirectThreads(settings, context, fence_of)
+        tier_bytes = 0
+        if objects.largest.via_buffer:
+            settings, tier_bytes = beside_gpu(settings, self.ranks, tiers=len(self.watched_tiers))
+        for tier in self.watched_tiers:
+            tier.start()
+        return StagedThreads(
+            settings,
+            context,
+            fence_of,
+            self.load_threads,
+            saves=self.saves,
+            tier_bytes=tier_bytes,
+            is_loading=is_loading,
+        )
+
+    def _layouts(self, kv_caches: KvCaches, num_blocks: int) -> Mapping[int, CacheLayout]:
+        layouts = {group: CacheLayout.from_tensors(layers, num_blocks) for group, layers in kv_caches.items()}
+        heads = self.keys.heads
+        if heads is not None and heads.total > 1 and self.settings.objects_by_layer:
+            return {group: HeadsByLayer(layout.layers, heads.per_shard) for group, layout in layouts.items()}
+        if heads is not None and heads.per_shard > 1:
+            return {group: HeadsFirst(layout.layers, heads.per_shard) for group, layout in layouts.items()}
+        return layouts
+
+    def _objects(self, layouts: Mapping[int, CacheLayout], floats: Mapping[str, Floats]) -> RankObjects:
+        nan_checks = {layout: check for layout in layouts.values() if (check := NanCheck.of(layout, floats))}
+        shard, integrity = self.rank // self.replicas, self.settings.integrity
+        return RankObjects(
+            layouts=layouts,
+            checksum=make_checksum(self.keys, shard, integrity),
+            old_checksum=make_checksum(replace(self.keys, format=1, secrets=()), shard, integrity),
+            checksums_of_copies={
+                group: make_checksum(self.keys, self.keys.shard_of(group, shard), integrity)
+                for group, _ in self.keys.copies
+            },
+            key_space=self.keys,
+            rank=self.rank,
+            replicas=self.replicas,
+            state_groups=self.state_groups,
+            one_pass={} if self.settings.is_direct else self._one_pass(layouts),
+            nan_checks={} if self.settings.is_direct else nan_checks,
+        )
+
+    def _one_pass(self, layouts: Mapping[int, CacheLayout]) -> dict[CacheLayout, OnePass]:
+        found = {}
+        for group, layout in layouts.items():
+            if isinstance(made := OnePass.of(layout), Unusable):
+                logger.info("rank %d, cache group %d: copies are slower, because %s", self.rank, group, made.why)
+            else:
+                found[layout] = made
+        return found
+
+    def _context(self, objects: RankObjects) -> RankContext:
+        settings = self.settings
+        calls = StoreCalls(
+            client=self.client,
+            objects=objects,
+            faults=self.health.faults,
+            meter=self.meter,
+            clock=self.clock,
+            silence=Silence(self.clock, settings.silence_timeout_s),
+            shared=self.shared,
+            placement=self.placement,
+            ranges_per_call=RANGES_PER_CALL * LOAD_THREADS // max(LOAD_THREADS, self.load_threads),
+        )
+        return RankContext(
+            ledger=self.ledger,
+            objects=objects,
+            store=StoreBatches(calls),
+            store_health=self.health,
+            shared=SharedReads(calls, self.locations),
+            tiers=self.watched_tiers,
+            faults=self.health.faults,
+            clock=self.clock,
+            fence_timeout_s=FENCE_SHARE * settings.transfer_timeout_s,
+            slot_timeout_s=min(SLOT_SHARE * settings.transfer_timeout_s, settings.stall_timeout_s),
+            load_times=self.load_times,
+            nan_blocks=self.nan_blocks,
+        )
+
+    def _log_layouts(self, objects: RankObjects) -> None:
+        for group, layout in objects.layouts.items():
+            nan_check = objects.nan_checks.get(layout)
+            logger.info(
+                "rank %d, cache group %d: %d blocks of %d bytes in %d runs (%s), %s transfers%s, %s",
+                self.rank,
+                group,
+                layout.num_blocks,
+                layout.object_bytes,
+                layout.segments_per_object,
+                layout.describe(),
+                self.settings.resolved_transfer_mode,
+                " that copy and check in one pass" if layout in objects.one_pass else "",
+                f"NaN check on {nan_check.layer}" if nan_check else "no NaN check",
+            )
