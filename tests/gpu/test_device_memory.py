@@ -36,7 +36,7 @@ def peak_of(simulated, work):
 @pytest.mark.parametrize(("budget_blocks", "copies"), [(100, 4), (2.5, 2), (0.5, 1)])
 def test_all_threads_together_have_only_a_few_buffers(make_rank, simulated, monkeypatch, budget_blocks, copies):
     """The limits are scaled down, so that a block is larger than the usual buffer."""
-    for module in ("memory.layout", "side"):
+    for module in ("memory.layout", "parts"):
         monkeypatch.setattr(f"kvledger.worker.{module}.DEVICE_BYTES", 1)
     monkeypatch.setattr(streams, "BUFFERS_BYTES", int(budget_blocks * OBJECT_BYTES))
     blocks = make_rank(device="cuda").threads.save.context.objects.largest
