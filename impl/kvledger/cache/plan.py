@@ -83,6 +83,8 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
         UnsupportedError: an engine that cannot compute after a loaded prefix, a group that vLLM does not reuse by prefix, or none
             that is stored, or a parallel mode that is not supported.
     """
+    if getattr(kv_cache_config, "hisparse_host_num_blocks", None) is not None:
+        raise UnsupportedError("attention_config", "HiSparse", "vLLM moves this KV without telling the connector")
     theirs = cache_groups(kv_cache_config)
     numbered = [(i, g) for i, g in enumerate(theirs) if g.stored]
     if not numbered or not all(group.known for _, group in numbered):

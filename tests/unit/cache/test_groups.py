@@ -11,6 +11,7 @@ from vllm.config import ModelConfig, ParallelConfig, PoolerConfig
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
 from kvledger.cache.plan import plan_groups
+from kvledger.errors import UnsupportedError
 from kvledger.identity.names import group_names, piece_names
 from kvledger.worker.memory.layout import CacheLayout
 from tests.support import plans
@@ -39,6 +40,7 @@ def make_plan(
     attention: str = "FLASH_ATTN",
     backend: str | None = None,
     hit_unit: int | None = None,
+    host_blocks: int | None = None,
     **parallel: int,
 ) -> GroupPlan:
     """The plan for a pool of 50 blocks; `parallel` sets fields of vLLM's ParallelConfig."""
@@ -46,6 +48,7 @@ def make_plan(
     cache = cache_of(*(replace(group, enable_kv_transfer=transfer) for group in groups), num_blocks=50)
     cache.hash_block_size = hash_block_size
     cache.cache_hit_alignment_tokens = hit_unit
+    cache = replace(cache, hisparse_host_num_blocks=host_blocks) if host_blocks else cache
     pooler = pooling and PoolerConfig(seq_pooling_type=pooling)
     supported = ModelConfig.is_prefix_caching_supported.fget(SimpleNamespace(attn_type="decoder", pooler_config=pooler))
     layer = SimpleNamespace(attn_backend=SimpleNamespace(get_name=lambda: attention))
@@ -349,3 +352,9 @@ def test_a_group_has_no_state_where_vllm_hands_over_only_the_state_of_another_gr
 
 def test_no_block_ends_before_the_first_block_is_full():
     assert [plans.make_plan().floor(tokens) for tokens in (-1, 3, 4, 7)] == [0, 0, 4, 4]
+
+
+def test_hisparse_is_not_stored_although_its_host_group_has_a_known_kind():
+    """Its steps read free blocks, so an early load could overwrite them."""
+    with pytest.raises(UnsupportedError, match="HiSparse"):
+        make_plan(host_blocks=100)
