@@ -13,7 +13,7 @@ from vllm.model_executor.model_loader.weight_checksum import compute_tensor_dige
 
 from bench.harness import IN_TREE, KVLEDGER, Findings, Options, alternating
 from kvledger.identity.rank_weights import read_weights
-from kvledger.identity.tensor_digest import on_device
+from kvledger.identity.tensor_digest import digests_of
 
 QWEN3 = {"vocab_size": 151_936, "num_key_value_heads": 8, "head_dim": 128}
 QWEN3_06B = QWEN3 | {
@@ -98,7 +98,7 @@ def _device_work(model: Any) -> tuple[float, float]:
     tensors = list(model.parameters())
     size = sum(tensor.nbytes for tensor in tensors)
     with _Kernels() as kernels:
-        on_device(tensors)
+        digests_of(tensors, as_on_device=True)
     return kernels.moved / size, kernels.launches / size * 1e9
 
 

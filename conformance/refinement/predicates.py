@@ -31,7 +31,9 @@ def _references(engine: Engine, view: LedgerView) -> list[str]:
         owners.update(block.block_id for block in blocks)
     owners.update(block for entry in view.led.values() if entry.job.kind is Kind.LOAD for block in entry.held)
     admissions = engine.connector.scheduler_side._admissions  # noqa: SLF001 - no view has these blocks
-    owners.update(block for one in admissions if one.request_id in view.trk for block in one.window_blocks.values())
+    owners.update(
+        block for one in admissions.values() if one.request_id in view.trk for block in one.window_blocks.values()
+    )
     wrong = [
         f"block {b.block_id}: {b.ref_cnt} references, {owners[b.block_id]} owners, {view.pins.get(b.block_id, 0)} pins"
         for b in engine.pool.blocks

@@ -27,7 +27,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 from kvledger.assembly import Parts
 from kvledger.cache.layout_choice import wanted_layout
 from kvledger.errors import ProtocolError, UnsupportedError
-from kvledger.identity.front_end import watch_front_end
+from kvledger.identity.media import watch_front_end
 from kvledger.local_store.attachment import renew_linger
 from kvledger.metadata import LedgerMetadata, LedgerWorkerMetadata, NoPlan, RankHandshake
 from kvledger.observe import metrics
@@ -94,9 +94,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             ProtocolError: this is a rank's connector.
         """
         if self._sides.scheduler is None:
-            raise self._sides.obstacle or ProtocolError(
-                "scheduler-side hook called on a rank's connector, or after shutdown"
-            )
+            raise self._sides.obstacle or ProtocolError("scheduler-side hook called on a rank's connector")
         return self._sides.scheduler
 
     @property
@@ -107,9 +105,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             ProtocolError: this is the scheduler's connector.
         """
         if self._sides.rank is None:
-            raise self._sides.obstacle or ProtocolError(
-                "rank-side hook called on the scheduler's connector, or after shutdown"
-            )
+            raise self._sides.obstacle or ProtocolError("rank-side hook called on the scheduler's connector")
         return self._sides.rank
 
     # -- what kind of connector this is ------------------------------------
@@ -194,19 +190,15 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self._sides.observe_cache(self.scheduler_side, kv_cache_manager)
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
-        if self._sides.obstacle:
-            return
-        self.scheduler_side.blocks.bind(gpu_block_pool)
+        if not self._sides.obstacle:
+            self.scheduler_side.blocks.bind(gpu_block_pool)
 
     def on_new_request(self, request: "Request") -> None:
-        if self._sides.obstacle:
-            return
-        self.scheduler_side.arrived(request)
+        if not self._sides.obstacle:
+            self.scheduler_side.arrived(request)
 
     def may_load_async(self, request: "Request") -> bool:
-        if self._sides.obstacle:
-            return False
-        return self.scheduler_side.may_load(request)
+        return not self._sides.obstacle and self.scheduler_side.may_load(request)
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         if self._sides.obstacle:
@@ -267,23 +259,19 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def register_finished_partial_tail(
         self, request: "Request", block_ids: tuple[list[int], ...], partial_tail_offloads: list[tuple[int, int, int]]
     ) -> bool:
-        if self._sides.obstacle:
-            return False
-        self.scheduler_side.ended_within_block(request, partial_tail_offloads)
+        if not self._sides.obstacle:
+            self.scheduler_side.ended_within_block(request, partial_tail_offloads)
         return False
 
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
         """Under vLLM's engine, the scheduler has asked its ranks already. Other programs get an error here."""
-        if self._sides.obstacle:
-            return
-        self._sides.check_ranks([rank for rank in metadata.values() if isinstance(rank, RankHandshake)])
+        if not self._sides.obstacle:
+            self._sides.check_ranks([rank for rank in metadata.values() if isinstance(rank, RankHandshake)])
 
     def has_pending_block_frees(self) -> bool:
-        if self._sides.obstacle:
-            return False
-        return self.scheduler_side.has_pending_block_frees()
+        return not self._sides.obstacle and self.scheduler_side.has_pending_block_frees()
 
     def has_pending_push_work(self) -> bool:
         return self._sides.scheduler is not None and self._sides.scheduler.has_open_jobs()
@@ -303,30 +291,24 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     # -- rank side ---------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        if self._sides.obstacle:
-            return
-        self._sides.register(self.rank_side, kv_caches)
+        if not self._sides.obstacle:
+            self._sides.register(self.rank_side, kv_caches)
 
     def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata | None:
         """This rank's store and namespace. MultiConnector passes on what its first child says, so a child says nothing."""
-        if self._sides.obstacle:
-            return None
-        return None if self._sides.is_child else self._sides.handshake()
+        return None if self._sides.obstacle or self._sides.is_child else self._sides.handshake()
 
     def on_kv_cache_ready(self) -> None:
-        if self._sides.obstacle:
-            return
-        self.rank_side.check_memory()
+        if not self._sides.obstacle:
+            self.rank_side.check_memory()
 
     def unregister_kv_caches(self) -> None:
-        if self._sides.obstacle:
-            return
-        self.rank_side.unregister()
+        if not self._sides.obstacle:
+            self.rank_side.unregister()
 
     def restore_kv_caches(self) -> None:
-        if self._sides.obstacle:
-            return
-        self.rank_side.restore()
+        if not self._sides.obstacle:
+            self.rank_side.restore()
 
     def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
@@ -337,9 +319,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             side.bind(connector_metadata.plan)
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
-        if self._sides.obstacle:
-            return
-        self.rank_side.start_loads()
+        if not self._sides.obstacle:
+            self.rank_side.start_loads()
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Nothing: a request waits until its load has arrived."""
@@ -420,9 +401,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return LedgerPromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
 
     def take_events(self) -> Iterable["KVCacheEvent"]:
-        if self._sides.obstacle:
-            return ()
-        events = self.scheduler_side.observer.events
+        events = None if self._sides.obstacle else self.scheduler_side.observer.events
         return events.take() if events is not None else ()
 
     # -- end ---------------------------------------------------------------

@@ -11,6 +11,7 @@ import logging
 import os
 import weakref
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,11 +35,13 @@ from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.metadata import RankHandshake
+from kvledger.observe.events import StoreEvents
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
+from kvledger.observe.store_watch import watch_store
 from kvledger.refusals import check_hits_are_right, moves_nothing
-from kvledger.scheduler.build import make_scheduler_side, observe_cache
+from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
@@ -164,7 +167,7 @@ class Sides:
         if self._is_scheduler:
             self.check_ranks(self._ask_ranks("adopt", self._facts))
             self._size_store(given)
-            self.scheduler = self._make_scheduler()
+            self._build_scheduler()
         else:
             self.rank = self._make_rank()
 
@@ -279,19 +282,21 @@ class Sides:
         sized = dataclasses.replace(given, global_segment_size=self.attachment.segment_bytes)
         self.settings = dataclasses.replace(self.settings, max_kept_bytes=sized.kept_bytes)
 
-    def _make_scheduler(self) -> SchedulerSide:
-        parts = self._parts
-        return make_scheduler_side(
-            self._vllm_config,
-            self.settings,
-            self._plan,
-            self.keys,
-            engine=self.engine,
-            side_class=parts.scheduler_side,
-            connect=parts.connect_store,
-            clock=parts.clock or running_time,
-            attachment=parts.local_store,
-        )
+    def _build_scheduler(self) -> None:
+        with ExitStack() as if_failed:
+            self.scheduler = make_scheduler_side(
+                self._vllm_config,
+                self.settings,
+                self._plan,
+                self.keys,
+                engine=self.engine,
+                if_failed=if_failed,
+                side_class=self._parts.scheduler_side,
+                connect=self._parts.connect_store,
+                clock=self._parts.clock or running_time,
+                attachment=self._parts.local_store,
+            )
+            if_failed.pop_all()
 
     def _make_rank(self) -> RankSide:
         parts = self._parts
@@ -313,9 +318,15 @@ class Sides:
         return tuple(group.replicas for group in self._plan.groups)
 
     def observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
-        observe_cache(side, manager, self.settings, self._plan, self.attachment)
-        if side.meter.on:
-            self.exporter.start(side.observer.faults)
+        """Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
+        observer, settings = side.observer, self.settings
+        if compat.collects_stats(manager) and observer.store is None:
+            usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
+            store = watch_store(settings, self.attachment, usages)
+            observer.collect_stats(manager, store, asks_for_disks=settings.has_disks)
+            self.exporter.start(observer.faults)
+        if manager.block_pool.enable_kv_cache_events:
+            observer.events = StoreEvents(manager, self._plan, local=settings.local_kv_events)
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
         self._kv_caches = kv_caches
@@ -325,7 +336,7 @@ class Sides:
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
             floats = plain_floats(self._vllm_config, self._kv_cache_config) if self._plan.groups else {}
             with self._lines.once():
-                register_caches(side, kv_caches, self._vllm_config, self.settings, self._plan, self.keys, floats)
+                register_caches(side, kv_caches, self._vllm_config, self._plan, floats)
                 # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
                 if self._parts.self_tests and side.threads is not None and side.reaches_store():
                     check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from kvledger.identity.tensor_digest import PIECE_BYTES, digests_of, on_device
+from kvledger.identity.tensor_digest import PIECE_BYTES, digests_of
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def views(data):
 
 def test_the_gpu_computes_what_the_cpu_computes(data):
     digests, _ = digests_of(views(data.cuda()))
-    assert digests == on_device(views(data))
+    assert digests == digests_of(views(data), as_on_device=True)[0]
 
 
 def test_the_gpu_needs_little_free_memory(data):

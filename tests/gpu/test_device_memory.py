@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from kvledger.identity import tensor_digest
-from kvledger.identity.tensor_digest import PIECE_BYTES, digests_of, on_device
+from kvledger.identity.tensor_digest import PIECE_BYTES, digests_of
 from kvledger.protocol import Result, StepPlan
 from kvledger.worker.memory import layout, streams
 from kvledger.worker.selftest import check_round_trip
@@ -82,7 +82,7 @@ def test_the_digests_memory_does_not_grow_with_the_weights(simulated, monkeypatc
     weights = torch.arange(64 * 8, dtype=torch.int32).view(64, 8)
     few, many = list(weights[:16].cuda()), list(weights.cuda())
     assert peak_of(simulated, lambda: digests_of(many)) == peak_of(simulated, lambda: digests_of(few))
-    assert digests_of(many)[0] == on_device(list(weights))
+    assert digests_of(many)[0] == digests_of(list(weights), as_on_device=True)[0]
 
 
 @pytest.mark.parametrize("allocations", [0, 1], ids=["the block ids", "the buffer"])

@@ -1,10 +1,14 @@
 """Subclasses of `SchedulerSide` that were written for 0.7.0 or earlier."""
 
+import threading
 from dataclasses import replace
+
+import pytest
 
 from kvledger.scheduler.side import SchedulerSide
 from tests.support.cores import start_under_core
 from tests.support.live import PROMPT, FaultyConnector
+from tests.support.processes import wait_until
 
 
 class OwnSide(SchedulerSide):
@@ -65,3 +69,19 @@ def test_an_engine_without_a_prefix_cache_gives_no_unknown_argument(engines, wit
     engine = engines(connector=Connector)
     assert [engine.serve(name, PROMPT) for name in "ab"] == [0, 16]
     engine.assert_right()
+
+
+def test_a_side_that_fails_in_its_constructor_leaves_no_thread(engines, monkeypatch):
+    def lookup_threads():
+        return {thread for thread in threading.enumerate() if "lookup" in thread.name}
+
+    def fail(*_arguments):
+        started.update(lookup_threads() - before)
+        raise MemoryError
+
+    before, started = lookup_threads(), set()
+    monkeypatch.setattr("kvledger.identity.ranks.Ranks.start", fail)
+    with pytest.raises(MemoryError):
+        engines()
+    assert started
+    wait_until(lambda: not started & lookup_threads())

@@ -30,4 +30,5 @@ def test_an_answer_that_has_expired_during_a_pause_is_asked_for_again(results):
 def test_kept_blocks_expire_in_real_time_but_loads_and_steps_are_timed_in_running_time(engines):
     engine = engines()
     scheduler, rank = engine.connector.scheduler_side, engine.ranks[0].connector.rank_side
-    assert (scheduler._retention.clock, scheduler._clock, rank._clock) == (real_time, running_time, running_time)
+    clocks = scheduler._upkeep.retention.clock, scheduler._clock, rank.parts.clock
+    assert clocks == (real_time, running_time, running_time)

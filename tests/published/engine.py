@@ -104,13 +104,13 @@ class StartingCore:
 
     def build_scheduler(self, **arguments: Any) -> Any:
         """The ranks have no weights to follow. A test that needs some gives the scheduler side a core of its own."""
-        make = sides.Sides._make_scheduler
+        make = sides.make_scheduler_side
 
-        def make_without_core(starting: sides.Sides) -> Any:
-            starting.engine = sides.Engine(starting.engine.facts)
-            return make(starting)
+        def make_without_core(*given: Any, engine: sides.Engine, **more: Any) -> Any:
+            engine.__init__(engine.facts)
+            return make(*given, engine=engine, **more)
 
-        with mock.patch.object(sides.Sides, "_make_scheduler", make_without_core):
+        with mock.patch.object(sides, "make_scheduler_side", make_without_core):
             return arguments["vllm_config"].scheduler_config.get_scheduler_cls()(**arguments)
 
 

@@ -29,7 +29,7 @@ def give_core(side, core, **facts):
 
     engine = side._engine
     engine.facts = replace(engine.facts, **facts)
-    engine.has_core = True
+    engine.has_core, engine.has_own_process = True, hasattr(core, "run_busy_loop")
     engine._core = engine._core_with_version = weakref.ref(core)
     side._weights.start(Ranks(engine), engine.facts.adapters)
     patches.listen(core.model_executor, patches.on_rank_call, engine._events)

@@ -12,7 +12,6 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
 from kvledger.faults import Faults
-from kvledger.keys import KeySpace
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.record import prefills
 from kvledger.scheduler.record.requests import RequestRecord
@@ -21,6 +20,7 @@ from kvledger.scheduler.sources import Sources
 from kvledger_conformance.engine.compat import make_hasher
 from tests.support import plans
 from tests.support.commands import kvledger
+from tests.support.contexts import make_context
 from tests.support.limits import HANG_S
 
 PARAMS = SamplingParams(max_tokens=4096)
@@ -47,10 +47,9 @@ class RecordedFleet:
         plan = replace(plans.make_plan(plans.full(block_size=self._block)), max_blocks_per_request=8192)
         turns = SimpleNamespace(decoded=self._saves_answers, of=lambda *_: None)
         described = prefills.Prefills(plan, SimpleNamespace(salt=lambda _: b""), lambda _: self._saved)
-        keys = KeySpace(namespace="n")
-        return RequestRecord(
-            self.directory, plan, keys, turns, None, self.faults, prefills=described, current_key=lambda: key
-        )
+        context = make_context(plan=plan)
+        context.faults = self.faults
+        return RequestRecord(self.directory, context, turns, None, described, lambda: key)
 
     def text(self, least, most=None):
         return self.chance.choices(range(1000, 150_000), k=self.chance.randint(least, most or least))

@@ -14,7 +14,6 @@ from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.scheduler.weights import Weights
 from kvledger.vllm_glue import writes
@@ -221,7 +220,7 @@ def only_cached_windows():
         windows = {group.index for group in plan.groups if group.window is not None}
         return [[NO_BLOCK] * len(table) if group in windows else table for group, table in enumerate(tables)]
 
-    return mock.patch.object(NoLocalCache, "reachable", without_windows)
+    return mock.patch("kvledger.scheduler.saves.reachable", without_windows)
 
 
 def never_again():

@@ -5,7 +5,7 @@ import gc
 import importlib.util
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -20,6 +20,7 @@ PROGRESS_EVERY_S = 3.0
 PICTURES = (".svg", ".png", ".pdf")
 NAMES = ("requests-*.jsonl*", "lookup_hashes_*.jsonl*")
 """The files that count in a directory: records, and LMCache's lookup log."""
+Plot = Annotated[Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")]
 
 
 def trace_paths(given: Sequence[Path]) -> list[Path]:

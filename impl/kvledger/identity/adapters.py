@@ -128,11 +128,8 @@ class Adapters:
         if path not in self._seen or self._seen[path].salt is not None:
             try:
                 self._check(lora)
-            except (
-                OSError,
-                ValueError,
-                RuntimeError,
-            ) as error:  # vLLM may be done with them: no reason to end a request
+            except (OSError, ValueError, RuntimeError) as error:
+                # vLLM may be done with them: no reason to end a request
                 self._give_up([path], f"its files cannot be read ({error})")
         return self._seen[path].salt
 

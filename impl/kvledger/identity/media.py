@@ -1,14 +1,18 @@
 """Decides whether the identifiers of a request's media (images, audio, video) stand for their content.
 
 vLLM's block hash covers an item's identifier, not the item. The identifier is a hash of the content, or a name that the caller
-chose. Both can look the same, so the front end must say which items it has hashed (`front_end.py`, contract G24).
+chose. Both can look the same, so the front end must say which items it has hashed (contract G24).
 """
 
+import functools
 import hashlib
-from collections.abc import Iterator
+import threading
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from kvledger.faults import Faults
+from kvledger.vllm_glue.front_end import watch_media
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -16,6 +20,8 @@ if TYPE_CHECKING:
 HEADER = "kvledger-hashed-media"
 """Key in a request's `trace_headers`. The value has one character per item: "1" if the front end has hashed the content."""
 
+MOST_HASHES = 1 << 16
+"""So many items can be on their way from the renderer to the input processor."""
 _FILTER_BYTES = 16 << 20
 
 
@@ -75,3 +81,39 @@ class Media:
             item.identifier in self._chosen or (item.mm_hash or item.identifier) in self._chosen
             for item in request.mm_features
         )
+
+
+class Hashes:
+    """The hashes that vLLM's front end has computed from content. Thread-safe.
+
+    A hash counts only as the same string object. A caller can send an equal string, but not that object.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._computed: OrderedDict[int, str] = OrderedDict()  # holds each string, so that its id stays unique
+        self._chosen = ChosenNames()
+
+    def add(self, name: str, *, by_content: bool) -> None:
+        with self._lock:
+            if not by_content:
+                self._chosen.add(name)
+                return
+            self._computed[id(name)] = name
+            if len(self._computed) > MOST_HASHES:
+                self._computed.popitem(last=False)
+
+    def mark(self, names: Sequence[str]) -> str:
+        """The value of `HEADER` for a request whose items have these names."""
+        with self._lock:
+            for name in names:
+                if id(name) not in self._computed:
+                    self._chosen.add(name)
+            return "".join("0" if name in self._chosen else "1" for name in names)
+
+
+@functools.cache
+def watch_front_end() -> None:
+    """Once per process, and before vLLM builds its renderer. Without this, no request with media has a mark or is shared."""
+    hashes = Hashes()
+    watch_media(hashes.add, hashes.mark, HEADER)

@@ -84,13 +84,10 @@ class Ranks:
     @property
     def are_in_reach(self) -> bool:
         """Whether the engine runs inside a program, which can then change the model without a call to the ranks."""
-        return not self._engine.has_own_process()
+        return not self._engine.has_own_process
 
     def are_paused(self) -> bool:
         return self._engine.is_paused()
-
-    def are_serving(self) -> bool:
-        return not self.are_in_reach and not self.are_paused()
 
     def called(self, name: str, arguments: tuple[Any, ...], *, worked: bool) -> None:
         """vLLM's executor does not note a sleep that has failed on one rank, or that a program has sent to the ranks itself."""

@@ -38,7 +38,7 @@ class _Aliases(NamedTuple):
     """The description of each tensor, by its position among all tensors."""
 
 
-def digests_of(tensors: Sequence[torch.Tensor]) -> tuple[list[bytes], int]:
+def digests_of(tensors: Sequence[torch.Tensor], *, as_on_device: bool = False) -> tuple[list[bytes], int]:
     """The digest of each tensor's type, shape and bytes, and how many bytes were read. Aliases are read once."""
     by_device: dict[torch.device, list[_Aliases]] = defaultdict(list)
     for aliases in _group(tensors):
@@ -46,22 +46,9 @@ def digests_of(tensors: Sequence[torch.Tensor]) -> tuple[list[bytes], int]:
     digests: dict[int, bytes] = {}
     size = 0
     for device, groups in by_device.items():
-        digests |= _read_on_host(groups) if device.type == "cpu" else _read_on_device(groups)
+        digests |= _read_on_host(groups) if device.type == "cpu" and not as_on_device else _read_on_device(groups)
         size += sum(aliases.values.nbytes for aliases in groups)
-    return _in_order(digests), size
-
-
-def on_host(tensors: Sequence[torch.Tensor]) -> list[bytes]:
-    return _in_order(_read_on_host(_group(tensors)))
-
-
-def on_device(tensors: Sequence[torch.Tensor]) -> list[bytes]:
-    """For tensors of one device. The current stream reads them, and so sees what the next forward would see."""
-    return _in_order(_read_on_device(_group(tensors)))
-
-
-def _in_order(digests: dict[int, bytes]) -> list[bytes]:
-    return [digests[position] for position in range(len(digests))]
+    return [digests[position] for position in range(len(digests))], size
 
 
 def _group(tensors: Sequence[torch.Tensor]) -> list[_Aliases]:
@@ -89,6 +76,7 @@ def _read_on_host(groups: Sequence[_Aliases]) -> dict[int, bytes]:
 
 
 def _read_on_device(groups: Sequence[_Aliases]) -> dict[int, bytes]:
+    """The current stream reads the tensors, and so sees what the next forward would see."""
     keys = keys_on(groups[0].values.device)
     counts = [0] * len(groups)
 

@@ -31,9 +31,8 @@ def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[
         try:
             method(self, *arguments, **named)
         except Exception:
-            with self.faults.contained(
-                "metrics, events or recording"
-            ):  # entered only now, because that takes four calls
+            # Entered only now, because that takes four calls.
+            with self.faults.contained("metrics, events or recording"):
                 raise
 
     return call

@@ -16,7 +16,6 @@ from kvledger.observe.savings import TokenTime
 from kvledger.protocol import Ledger
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.lookup.hits import Hits
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
 from kvledger.tiers.watched import WatchedTier
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
 
 Side = TypeVar("Side", bound="OldSchedulerCalls")
 
-NEWER_ARGUMENTS = ContextVar[tuple[Engine | None, NoLocalCache | None]]("newer_arguments")
-"""Carries two arguments past a subclass's constructor, which may name each argument of its release."""
+ENGINE_OF_SUBCLASS = ContextVar[Engine]("engine")
+"""Carries the engine past a subclass's constructor, which may name each argument of its release."""
 
 
 def build_subclass(side_class: Callable[..., Side], vllm_config: "VllmConfig", **arguments: Any) -> Side:
@@ -38,11 +37,11 @@ def build_subclass(side_class: Callable[..., Side], vllm_config: "VllmConfig", *
     facts, scheduler = engine.facts, vllm_config.scheduler_config
     earlier = {"from_old_store": None, "steps_in_flight": facts.steps_in_flight}
     arguments |= {name: earlier[name] for name in inspect.signature(side_class).parameters if name in earlier}
-    token = NEWER_ARGUMENTS.set((engine, arguments.pop("no_local_cache")))
+    token = ENGINE_OF_SUBCLASS.set(engine)
     try:
         side = side_class(**arguments)
     finally:
-        NEWER_ARGUMENTS.reset(token)
+        ENGINE_OF_SUBCLASS.reset(token)
     side.use_tiers(store.tiers)
     side.fit_queue(step_tokens=facts.step_tokens, prefetch_blocks=store.prefetch_blocks)
     places = getattr(scheduler, "max_num_active_seqs", None) or scheduler.max_num_seqs

@@ -39,13 +39,13 @@ class Accounts:
     """Follows an account from `RequestState.offer` through `admitted` to `sources`, which never changes again."""
 
     def __init__(self, context: Context) -> None:
-        self._plan = plan = context.plan
+        self._plan = context.plan
         self._options = context.options
         self._observer = context.observer
         self._clock = context.clock
-        self._logs = logs = context.settings.log_requests
-        self._has_full_attention = not all(group.slides for group in plan.groups)
-        self.are_for_all = logs
+        self._logs = context.settings.log_requests
+        self._has_full_attention = not all(group.slides for group in self._plan.groups)
+        self.are_for_all = self._logs
         """Otherwise only a request that asks for a receipt has an account."""
         self._may_begin: list[tuple[RequestState, Sources]] = []
         """Admitted in this step, and not waiting for a load of kvledger."""

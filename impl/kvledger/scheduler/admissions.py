@@ -5,7 +5,6 @@ request again in the same schedule that lists the id as preempted (contract G7).
 apart.
 """
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvledger.scheduler.request_state import Admission, RequestState
@@ -14,32 +13,17 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-class Admissions:
+class Admissions(dict[str, Admission]):
     """The newest admission of each request id."""
-
-    def __init__(self) -> None:
-        self._by_id: dict[str, Admission] = {}
-
-    def get(self, request_id: str) -> Admission | None:
-        return self._by_id.get(request_id)
 
     def current(self, request: "Request") -> Admission | None:
         """The admission of this very request object, unless vLLM has preempted the request since."""
-        known = self._by_id.get(request.request_id)
+        known = self.get(request.request_id)
         if known is None or known.request is not request or known.is_preempted:
             return None
         return known
 
     def begin(self, state: RequestState) -> Admission:
         admission = Admission(state, state.request, state.request.num_preemptions)
-        self._by_id[admission.request_id] = admission
+        self[admission.request_id] = admission
         return admission
-
-    def end(self, admission: Admission) -> None:
-        del self._by_id[admission.request_id]
-
-    def __iter__(self) -> Iterator[Admission]:
-        return iter(self._by_id.values())
-
-    def __len__(self) -> int:
-        return len(self._by_id)

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 class Blocks:
     """vLLM hands over the pool and the tables after it has built the connector."""
 
-    def __init__(self, plan: GroupPlan, engine: Engine, *, get_hashes: bool = True) -> None:
+    def __init__(self, plan: GroupPlan, engine: Engine) -> None:
         self._engine = engine
         self._plan = plan
-        self.get_hashes = get_hashes
+        self.get_hashes = engine.facts.has_prefix_cache
         """False if the engine has no prefix cache."""
         self._allocations = Counter[int]()
         """How often vLLM has allocated each block. Only an engine without hashes counts this."""
@@ -132,7 +132,7 @@ class Blocks:
 
     def give_back(self, block_ids: Collection[int]) -> None:
         if block_ids:
-            self.pool.free_blocks([self.pool.blocks[b] for b in block_ids])
+            self.pool.free_blocks(list(map(self.pool.blocks.__getitem__, block_ids)))
 
     def free_again(self, blocks: Sequence[Any]) -> None:
         """Move these free blocks to the end of vLLM's free queue."""
@@ -154,6 +154,4 @@ class Blocks:
         self._hashes.clear()
 
     def release(self, released: Sequence[Released]) -> None:
-        if released:
-            blocks = self.pool.blocks
-            self.pool.free_blocks([blocks[b] for one in released for b in one.block_ids])
+        self.give_back([block_id for one in released for block_id in one.block_ids])

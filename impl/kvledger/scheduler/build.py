@@ -1,7 +1,8 @@
 """Builds the scheduler side from vLLM's configuration."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -13,27 +14,23 @@ from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
-from kvledger.observe.events import StoreEvents
 from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import capacities, say_store_size
-from kvledger.observe.store_watch import TierUsage, has_metrics, space_of, watch_store
+from kvledger.observe.store_watch import TierUsage, has_metrics, space_of
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
 from kvledger.scheduler._legacy import build_subclass
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.scheduler.upkeep import Store
 from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import WatchedTier
-from kvledger.vllm_glue import compat
 from kvledger.vllm_glue.engine import Engine
 from kvledger.vllm_glue.writes import recompute_failed_loads
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
-    from vllm.v1.core.kv_cache_manager import KVCacheManager
 
 logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
 
@@ -52,8 +49,9 @@ def make_scheduler_side(
     connect: ConnectStore,
     clock: Callable[[], float],
     attachment: LocalStore | None,
+    if_failed: ExitStack,
 ) -> SchedulerSide:
-    """Raises StoreError if the engine loads, and its client for lookups cannot join the store."""
+    """Raises StoreError if the engine loads, and its client for lookups cannot join the store. `if_failed` gets what to close."""
     config, facts = vllm_config.kv_transfer_config, engine.facts
     recompute_failed_loads(config)
     say_compression(settings, keys)
@@ -63,6 +61,8 @@ def make_scheduler_side(
     meter = Meter(clock)
     health = store_health(settings, "lookups", clock)
     tiers = start_tiers(connect, settings, health, meter)
+    for watched in tiers:
+        if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
     say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
@@ -73,12 +73,30 @@ def make_scheduler_side(
     saves_prompts = may_save and not writes_back
     lookups = None
     if settings.enable_lookup or saves_prompts:  # an engine that only saves needs rechecks
+        own = without_transfers(settings)
+        runs = attachment.alive if attachment else None
         try:
-            lookups = make_lookups(connect, settings, plan, keys, meter, clock, attachment, health, tiers)
+            client = join_for_engine(
+                connect, own, name="lookup", keys=keys, health=health, has_tiers=bool(tiers), local_store_runs=runs
+            )
         except StoreError as error:
             if settings.enable_lookup:
                 raise
             logger.warning("kvledger: until its restart, this engine notices late what the store has lost: %s", error)
+        else:
+            lookups = LookupService(
+                client=client,
+                keys=keys,
+                shards=plan.num_shards,
+                chunk_blocks=settings.lookup_chunk_blocks,
+                has_disks=settings.has_disks,
+                tiers=tiers,
+                timeout_s=settings.lookup_timeout_s,
+                health=health,
+                clock=clock,
+                meter=meter,
+            )
+            if_failed.callback(lookups.close, settings.shutdown_timeout_s)
     # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
     budget = pin_budget(settings, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
     store = Store(
@@ -91,7 +109,6 @@ def make_scheduler_side(
     return build(
         engine=engine,
         store=store,
-        no_local_cache=NoLocalCache.of(vllm_config),
         settings=settings,
         plan=plan,
         keys=keys,
@@ -129,18 +146,6 @@ def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter
     return tiers
 
 
-def observe_cache(
-    side: SchedulerSide, manager: "KVCacheManager", settings: Settings, plan: GroupPlan, attachment: LocalStore | None
-) -> None:
-    """Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
-    observer = side.observer
-    if compat.collects_stats(manager) and observer.store is None:
-        usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
-        observer.collect_stats(manager, watch_store(settings, attachment, usages), asks_for_disks=settings.has_disks)
-    if manager.block_pool.enable_kv_cache_events:
-        observer.events = StoreEvents(manager, plan, local=settings.local_kv_events)
-
-
 def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> int:
     """Most blocks that may be pinned at once: a fraction of the pool, but enough for the `usual_tokens` of healthy saves.
 
@@ -169,38 +174,6 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
         retry_backoff_s=settings.retry_backoff_s,
         outage_pause_s=settings.breaker_open_s,
         cache_blocks=plan.num_blocks,
-    )
-
-
-def make_lookups(
-    connect: ConnectStore,
-    settings: Settings,
-    plan: GroupPlan,
-    keys: KeySpace,
-    meter: Meter,
-    clock: Callable[[], float],
-    local: LocalStore | None = None,
-    health: Health | None = None,
-    tiers: Sequence[WatchedTier] = (),
-) -> LookupService:
-    """The lookup thread with a store client of its own."""
-    health = health or store_health(settings, "lookups", clock)
-    own = without_transfers(settings)
-    runs = local.alive if local else None
-    client = join_for_engine(
-        connect, own, name="lookup", keys=keys, health=health, has_tiers=bool(tiers), local_store_runs=runs
-    )
-    return LookupService(
-        client=client,
-        keys=keys,
-        shards=plan.num_shards,
-        chunk_blocks=settings.lookup_chunk_blocks,
-        has_disks=settings.has_disks,
-        tiers=tiers,
-        timeout_s=settings.lookup_timeout_s,
-        health=health,
-        clock=clock,
-        meter=meter,
     )
 
 

@@ -12,12 +12,10 @@ from kvledger.keys import KeySpace
 from kvledger.observe.meter import Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder
-from kvledger.protocol import (
-    Ledger,
-)
+from kvledger.protocol import Ledger
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
-from kvledger.scheduler.no_local_cache import NoLocalCache, NumberedMedia
+from kvledger.scheduler.no_local_cache import NumberedMedia
 from kvledger.scheduler.request_options import Options
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.engine import Engine
@@ -35,17 +33,16 @@ class Context:
     clock: Callable[[], float]
     meter: Meter
     recorder: TraceRecorder | None = None
-    no_local_cache: NoLocalCache | None = None
 
     def __post_init__(self) -> None:
         self.faults = faults = Faults("scheduler")
         self.options = Options(faults)
         self.adapters = Adapters()
         media = None if self.settings.trust_media_names else Media(faults)
-        if self.no_local_cache is not None and self.no_local_cache.numbers_media:
+        if self.engine.facts.numbers_media:
             media = NumberedMedia(faults)
         self.names = BlockNames(self.plan, self.adapters, media)
-        self.blocks = Blocks(self.plan, self.engine, get_hashes=self.no_local_cache is None)
+        self.blocks = Blocks(self.plan, self.engine)
         self.confirmed = ConfirmedBlocks(self.blocks, faults)
         steps_in_flight = self.engine.facts.steps_in_flight
         self.observer = Observer(self.ledger, self.meter, self.recorder, self.names.of, faults, steps_in_flight)

@@ -26,11 +26,6 @@ class EarlyLoads:
         facts = self.engine.facts
         return facts.is_alone and facts.defers_frees and facts.has_one_stage
 
-    @property
-    def start_at_bind(self) -> bool:
-        """`StartsAtBind`, for all loads. The forward of a load's own step never uses the targets (contract G1)."""
-        return self.engine.facts.is_alone
-
     def among(self, loads: Sequence[Job], output: "SchedulerOutput", *, previous_in_flight: bool) -> tuple[int, ...]:
         """`IsEarly`: the ids of this schedule's early loads.
 

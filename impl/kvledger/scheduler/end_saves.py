@@ -71,7 +71,7 @@ class EndSaves:
         piece = source.piece
         if not piece.group.recurrent or piece.is_whole:
             return False
-        tables = (self.blocks.tables(other.request_id)[piece.group.index] for other in self.admissions)
+        tables = (self.blocks.tables(request_id)[piece.group.index] for request_id in self.admissions)
         return any(piece.number < len(table) and table[piece.number] == source.block_id for table in tables)
 
     def save_last(self, admission: Admission, end: int, first: int, now: float) -> list[Job]:

@@ -4,7 +4,6 @@ Its requests still have hashes, but its blocks have none, and no two requests sh
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,53 +11,34 @@ from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.mapped import Mapped
 from kvledger.identity.media import Media
 from kvledger.protocol import NO_BLOCK
+from kvledger.vllm_glue.engine import Facts
 
 if TYPE_CHECKING:
-    from vllm.config import VllmConfig
     from vllm.v1.request import Request
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NoLocalCache:
-    """The flags of vLLM that matter only in such an engine."""
+def reachable(
+    facts: Facts, plan: GroupPlan, request: "Request", tables: Sequence[Sequence[int]]
+) -> Sequence[Sequence[int]]:
+    """The request's block tables, with only those blocks of sliding windows that vLLM's cache would keep.
 
-    retention_interval: int | None = 0
-    """`--prefix-cache-retention-interval`: a window is kept after each multiple of so many tokens. None means everywhere."""
-    numbers_media: bool = False
-    """Whether vLLM names media by a counter instead of by their content."""
+    These are the windows at which a later request can resume: for a retry, for the next turn, and after a shared prefix.
+    """
+    prompt = request.num_prompt_tokens
+    ends = [plan.floor(end) for end in (prompt - max(1, plan.ahead), prompt, request.shared_prefix_boundary)]
+    interval = plan.order.tokens if facts.retention_interval is None else facts.retention_interval
 
-    @classmethod
-    def of(cls, vllm_config: "VllmConfig") -> "NoLocalCache | None":
-        """None if the engine has the prefix cache."""
-        cache = vllm_config.cache_config
-        if cache.enable_prefix_caching:
-            return None
-        media = vllm_config.model_config.multimodal_config
-        numbers_media = media is not None and media.mm_processor_cache_gb == 0
-        return cls(retention_interval=cache.prefix_cache_retention_interval, numbers_media=numbers_media)
+    def block_if_needed(group: Group, number: int) -> int:
+        block_end = (number + 1) * group.block_size
+        next_checkpoint = block_end + -block_end % interval if interval else 0
+        is_needed = any(block_end <= end and group.first_seen(end) <= number for end in (*ends, next_checkpoint))
+        return tables[group.index][number] if is_needed else NO_BLOCK
 
-    def reachable(
-        self, plan: GroupPlan, request: "Request", tables: Sequence[Sequence[int]]
-    ) -> Sequence[Sequence[int]]:
-        """The request's block tables, with only those blocks of sliding windows that vLLM's cache would keep.
-
-        These are the windows at which a later request can resume: for a retry, for the next turn, and after a shared prefix.
-        """
-        prompt = request.num_prompt_tokens
-        ends = [plan.floor(end) for end in (prompt - max(1, plan.ahead), prompt, request.shared_prefix_boundary)]
-        interval = plan.order.tokens if self.retention_interval is None else self.retention_interval
-
-        def block_if_needed(group: Group, number: int) -> int:
-            block_end = (number + 1) * group.block_size
-            next_checkpoint = block_end + -block_end % interval if interval else 0
-            is_needed = any(block_end <= end and group.first_seen(end) <= number for end in (*ends, next_checkpoint))
-            return tables[group.index][number] if is_needed else NO_BLOCK
-
-        kept = list(tables)
-        for group in plan.groups:
-            if group.window is not None:
-                kept[group.index] = Mapped(partial(block_if_needed, group), range(len(tables[group.index])))
-        return kept
+    kept = list(tables)
+    for group in plan.groups:
+        if group.window is not None:
+            kept[group.index] = Mapped(partial(block_if_needed, group), range(len(tables[group.index])))
+    return kept
 
 
 class NumberedMedia(Media):

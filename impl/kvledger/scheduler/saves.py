@@ -18,6 +18,7 @@ from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.eviction_order import EvictionOrder
+from kvledger.scheduler.no_local_cache import reachable
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_state import Admission
 
@@ -42,7 +43,7 @@ class Saves:
         self.options = context.options
         self.confirmed = context.confirmed
         self.observer = context.observer
-        self.no_local_cache = context.no_local_cache
+        self.engine = context.engine
         self.decoded = context.settings.save_decode_cache
         self.saves_ends = context.recorder is None  # a recording, like the main model, knows only the jobs of steps
         self.admissions = admissions
@@ -75,7 +76,7 @@ class Saves:
 
     def release_windows(self) -> None:
         """vLLM refuses to reset its cache while any block has a reference."""
-        for admission in self.admissions:
+        for admission in self.admissions.values():
             self._windows.release(admission)
 
     def finished(self, admission: Admission, now: float) -> list[Job]:
@@ -253,10 +254,10 @@ class Saves:
             handed = output.kv_connector_block_state.boundary_state_offloads.get(request.request_id, ())
             tables = self.plan.with_states(tables, self._still_there(admission, handed))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
-        if self.no_local_cache is None:
+        if self.blocks.get_hashes:
             table = self.plan.table(tables, self.blocks.has_hash)
         else:
-            table = self.plan.table(self.no_local_cache.reachable(self.plan, request, tables))
+            table = self.plan.table(reachable(self.engine.facts, self.plan, request, tables))
         if first := self._first(request):
             table = [*[NO_BLOCK] * first, *table[first:]]
         if self.plan.mixes_drafts:

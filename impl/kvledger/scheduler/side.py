@@ -33,7 +33,7 @@ from kvledger.protocol import (
     StepPlan,
 )
 from kvledger.protocol.views import SideView
-from kvledger.scheduler._legacy import NEWER_ARGUMENTS, OldSchedulerCalls
+from kvledger.scheduler._legacy import ENGINE_OF_SUBCLASS, OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
@@ -44,7 +44,6 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.upkeep import Store, Upkeep
@@ -81,7 +80,7 @@ _NO_WORK = _Work()
 
 
 class SchedulerSide(OldSchedulerCalls):
-    """Everything that runs in vLLM's EngineCore process. Only vLLM's cache comes later, through `Engine.bind`."""
+    """Everything that runs in vLLM's EngineCore process. Only vLLM's cache comes later, through the `engine`."""
 
     def __init__(
         self,
@@ -99,12 +98,10 @@ class SchedulerSide(OldSchedulerCalls):
         recheck_s: float = EVERY_S,
         engine: Engine | None = None,
         store: Store | None = None,
-        no_local_cache: NoLocalCache | None = None,
         from_old_store: Callable[[Sequence[bytes]], Sequence[bytes] | None] | None = None,
         steps_in_flight: int = 1,  # noqa: ARG002 - programs for 0.1 give it
     ) -> None:
-        if engine is None:  # a subclass may pass on only the arguments of its own release
-            engine, no_local_cache = NEWER_ARGUMENTS.get((None, no_local_cache))
+        engine = engine or ENGINE_OF_SUBCLASS.get(None)
         self.hears_of_outputs = engine is not None
         """False for a program without the connector, which calls neither `step_ended` nor `loads_ended`."""
         self._engine = engine = engine or Engine()
@@ -129,7 +126,7 @@ class SchedulerSide(OldSchedulerCalls):
         """A step with so many tokens is quiet. None if the next step may have work."""
 
         self.meter = meter or Meter(clock)
-        context = Context(settings, plan, keys, ledger, engine, clock, self.meter, recorder, no_local_cache)
+        context = Context(settings, plan, keys, ledger, engine, clock, self.meter, recorder)
         self.blocks = context.blocks
         self.confirmed = context.confirmed
         self.observer = context.observer
@@ -144,7 +141,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._saves = Saves(context, self._admissions, self._upkeep.retention.soft_pin, prompts=not decoded_only)
         events = Events(
             pool=self.confirmed if plan.groups else None,
-            step_ended=self.step_ended,
+            step_ended=lambda output: self.step_ended(output),  # noqa: PLW0108 - a subclass may wrap it later
             before_reset=self._before_reset,
             after_reset=self._after_reset,
             before_rank_call=self._weights.before_call,
@@ -297,7 +294,8 @@ class SchedulerSide(OldSchedulerCalls):
             prefetches=prefetches,
             step=self.confirmed.marks.last_step if self.early_loads.are_possible else 0,
             early_loads=early_loads,
-            loads_at_bind=bool(loads) and self.early_loads.start_at_bind,
+            # `StartsAtBind`: the forward of a load's own step never uses the targets (contract G1).
+            loads_at_bind=bool(loads) and self._engine.facts.is_alone,
         )
 
     def _may_be_quiet(self) -> bool:
@@ -552,7 +550,7 @@ class SchedulerSide(OldSchedulerCalls):
 
     def _end_admission(self, admission: Admission) -> None:
         """Every admission ends here."""
-        self._admissions.end(admission)
+        del self._admissions[admission.request_id]
         self._saves.end(admission)
 
     # -- resets and new weights --------------------------------------------
@@ -588,11 +586,11 @@ class SchedulerSide(OldSchedulerCalls):
     def _begin_epoch(self, epoch: Epoch) -> set[str]:
         self._quiet_tokens = None
         loading = self._ledger.reset(epoch.name, refused=epoch.mute)
-        for admission in list(self._admissions):
+        for admission in list(self._admissions.values()):
             if admission.request_id not in loading:
                 self._end_admission(admission)
         self._hits.reset()
-        self._upkeep.epoch_began()
+        self._upkeep.retention.reset(self._ledger.epoch)
         self.observer.reset(loading, self._clock())
         return loading
 

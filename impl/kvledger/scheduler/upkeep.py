@@ -1,6 +1,6 @@
 """What the scheduler side does beside the protocol: it keeps prefixes, ages objects, and accounts for requests.
 
-No answer depends on any of this. So an error in one part becomes a fault, and the other parts still hear of the event.
+No answer depends on any of this. So an error in one part's work on a request becomes a fault, and the other parts go on.
 """
 
 from collections.abc import Callable, Sequence
@@ -9,11 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvledger.disk.place import folder_path
 from kvledger.mooncake.master_metrics import Space
-from kvledger.protocol import (
-    Job,
-    Settled,
-    Use,
-)
+from kvledger.protocol import Job, Settled, Use
 from kvledger.scheduler import receipts
 from kvledger.scheduler.accounts import Accounts
 from kvledger.scheduler.admissions import Admissions
@@ -102,15 +98,12 @@ class Upkeep:
         if self._record is not None:
             return
         context = self._context
-        settings, plan, keys, has_cache = context.settings, context.plan, context.keys, context.blocks.get_hashes
         disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
-        facts = EngineFacts(settings, plan, keys, self._client, store.read_space, disks, has_cache=has_cache)
+        facts = EngineFacts(context, self._client, store.read_space, disks)
         self._accounts.are_for_all = True
-        key = RecordKey(settings, keys, self._client, store.tiers, directory)
-        prefills = Prefills(plan, context.adapters, self._most_saved)
-        self._record = RequestRecord(
-            directory, plan, keys, self._turns, facts, context.faults, prefills=prefills, current_key=key.current
-        )
+        key = RecordKey(context.settings, context.keys, self._client, store.tiers, directory)
+        prefills = Prefills(context.plan, context.adapters, self._most_saved)
+        self._record = RequestRecord(directory, context, self._turns, facts, prefills, key.current)
 
     def arrived(self, state: RequestState) -> Sequence[bytes]:
         """Returns the blocks that the request wants to keep, and that the store may have lost."""
@@ -179,9 +172,6 @@ class Upkeep:
             self.retention.finished(state.kept_prefix)
         with self._in_accounts:
             self._accounts.ended(state)
-
-    def epoch_began(self) -> None:
-        self.retention.reset(self._context.ledger.epoch)
 
     @property
     def has_uses(self) -> bool:

@@ -109,7 +109,7 @@ class Weights:
 
         A running server reads at once, because people time the first hit after a reset, and no trainer shares its process.
         """
-        if self.ranks.are_comparable and self.ranks.are_serving():
+        if self.ranks.are_comparable and not (self.ranks.are_in_reach or self.ranks.are_paused()):
             self.epochs.hint(at_once=True)
             return
         self.adapters.written.expect_write()

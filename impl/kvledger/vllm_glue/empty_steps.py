@@ -23,7 +23,7 @@ def has_own_process(core: Any) -> bool:
 class EmptySteps:
     """A patch for vLLM's EngineCore `core`, which asks `Events.needs_step` and `Events.holds_blocks`."""
 
-    def __init__(self, core: Any, listeners: list[Events], *, steps_in_flight: int, steps_alone: bool) -> None:
+    def __init__(self, core: Any, listeners: list[Events], steps_in_flight: int, steps_alone: bool) -> None:
         self._core: Any = weakref.proxy(core)
         self._listeners = listeners
         self._reset = without_owner(core, "reset_prefix_cache")

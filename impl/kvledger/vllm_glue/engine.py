@@ -33,10 +33,15 @@ class Facts:
     """A pipeline stage may copy a request's state several steps later, and no schedule shows that (contract H-25)."""
     steps_alone: bool = False
     """With data parallelism, engines that share experts must step together."""
+    has_prefix_cache: bool = True
+    retention_interval: int | None = 0
+    """`--prefix-cache-retention-interval`: a window is kept after each multiple of so many tokens. None means everywhere."""
+    numbers_media: bool = False
+    """Whether vLLM names media by a counter instead of by their content."""
     hash_algorithm: str = "sha256"
     adapters: "LoRAConfig | None" = None
 
-    # vLLM's scheduler shows the rest only when it binds its cache.
+    # vLLM's scheduler shows the rest only when it binds its cache. `Engine.bind` then replaces `Engine.facts`.
     is_alone: bool = False
     """vLLM has no other connector. Such a connector may use a freed block until its hooks of the next step have run."""
     defers_frees: bool = False
@@ -49,6 +54,7 @@ class Facts:
     @classmethod
     def of(cls, vllm_config: "VllmConfig") -> "Facts":
         scheduler, parallel = vllm_config.scheduler_config, vllm_config.parallel_config
+        cache, media = vllm_config.cache_config, vllm_config.model_config.multimodal_config
         stages = parallel.pipeline_parallel_size
         return cls(
             ranks=stages * parallel.tensor_parallel_size * parallel.prefill_context_parallel_size,
@@ -57,7 +63,10 @@ class Facts:
             is_by_priority=scheduler.policy == "priority",
             has_one_stage=stages == 1,
             steps_alone=parallel.data_parallel_size == 1,
-            hash_algorithm=str(vllm_config.cache_config.prefix_caching_hash_algo),
+            has_prefix_cache=bool(cache.enable_prefix_caching),
+            retention_interval=cache.prefix_cache_retention_interval,
+            numbers_media=not cache.enable_prefix_caching and media is not None and media.mm_processor_cache_gb == 0,
+            hash_algorithm=str(cache.prefix_caching_hash_algo),
             adapters=vllm_config.lora_config,
         )
 
@@ -73,6 +82,7 @@ class Engine:
     def __init__(self, facts: Facts | None = None, core: Any = None) -> None:
         self.facts = facts or Facts()
         self.has_core = core is not None
+        self.has_own_process = has_own_process(core)
         self.pool: BlockPool | None = None
         self._core: Callable[[], Any] = _weak(core)
         self._core_with_version = self._core if self.has_core else None
@@ -83,14 +93,11 @@ class Engine:
     # -- events ------------------------------------------------------------
 
     def listen(self, events: Events) -> None:
-        """The scheduler side's constructor calls this. The events of the pool and of steps begin with `bind`."""
+        """The scheduler side's constructor calls this. The events of the pool and of steps begin with `bind_pool` and `bind`."""
         self._events = events
-        if self.has_core:
-            core, facts = self._core(), self.facts
+        if (core := self._core()) is not None:
             patches.listen(core.model_executor, patches.on_rank_call, events)
-            patches.listen(
-                core, EmptySteps, events, steps_in_flight=facts.steps_in_flight, steps_alone=facts.steps_alone
-            )
+            patches.listen(core, EmptySteps, events, self.facts.steps_in_flight, self.facts.steps_alone)
 
     def bind_pool(self, pool: "BlockPool") -> None:
         self.pool = pool
@@ -166,9 +173,6 @@ class Engine:
         """Run `question(worker, *arguments)` in each rank, after the steps in flight (contract G39)."""
         answers: list[T] = self._core().model_executor.collective_rpc(question, timeout_s, arguments)
         return answers
-
-    def has_own_process(self) -> bool:
-        return has_own_process(self._core())
 
     def is_paused(self) -> bool:
         """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""

@@ -4,7 +4,7 @@ import functools
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any
 
 logger = logging.getLogger(__name__)
 
@@ -46,20 +46,12 @@ def before_the_server(command_class: Any, adjust: Callable[[Any], None]) -> None
     command_class.cmd = staticmethod(adjust_and_start)
 
 
-class MediaWatcher(Protocol):
-    """See `identity/front_end.py`."""
-
-    def add(self, name: str, *, by_content: bool) -> None: ...
-
-    def mark(self, names: Sequence[str]) -> str: ...
-
-
-def watch_media(hashes: MediaWatcher, header: str) -> None:
-    """Tell of each media item's name, and send each request's mark in this header (contract G24). No hash changes."""
+def watch_media(named: Callable[..., None], mark_of: Callable[[Sequence[str]], str], header: str) -> None:
+    """Call `named(name, by_content=…)` for each media item, and send each request's mark in this header (contract G24)."""
     try:
-        _watch_renderer(hashes)
-        _watch_embeddings(hashes)
-        _mark_requests(hashes, header)
+        _watch_renderer(named)
+        _watch_embeddings(named)
+        _mark_requests(mark_of, header)
     except (ImportError, AttributeError) as error:
         logger.warning(
             "kvledger cannot see how this vLLM names media (%s). Requests with media are neither stored nor loaded, unless "
@@ -80,7 +72,7 @@ def _names(uuids: Mapping[str, Sequence[str | None]]) -> list[str]:
     return [name for names in uuids.values() for name in names or () if name is not None]
 
 
-def _watch_renderer(hashes: MediaWatcher) -> None:
+def _watch_renderer(named: Callable[..., None]) -> None:
     from PIL.Image import Image
     from vllm.multimodal.hasher import _get_image_id_bytes
     from vllm.multimodal.parse import parse_mm_uuids
@@ -97,19 +89,19 @@ def _watch_renderer(hashes: MediaWatcher) -> None:
         given = signature.bind(*args, **kwargs).arguments
         uuids = parse_mm_uuids(given.get("mm_uuids"))
         for name in _names(uuids):  # first: a call that fails may leave its items in vLLM's cache
-            hashes.add(str(name), by_content=False)
+            named(str(name), by_content=False)
         result = original(*args, **kwargs)
         items = (getattr(item, "media", item) for item in json_iter_leaves(dict(given["mm_data"])))
         named_in_exif = any(isinstance(item, Image) and _get_image_id_bytes(item) for item in items)
         for modality, names in result["mm_hashes"].items():
             for name, unnamed in zip(names, _without_name(uuids, modality, len(names)), strict=True):
-                hashes.add(str(name), by_content=unnamed and not named_in_exif)
+                named(str(name), by_content=unnamed and not named_in_exif)
         return result
 
     BaseRenderer._process_multimodal = process_multimodal  # noqa: SLF001
 
 
-def _watch_embeddings(hashes: MediaWatcher) -> None:
+def _watch_embeddings(named: Callable[..., None]) -> None:
     """Prompt embeddings beside media become items, too. vLLM hashes them outside `_process_multimodal`."""
     from vllm.multimodal.hasher import MultiModalHasher
 
@@ -119,13 +111,13 @@ def _watch_embeddings(hashes: MediaWatcher) -> None:
     def hash_kwargs(*args: Any, **kwargs: Any) -> Any:
         name = original(*args, **kwargs)
         if kwargs.keys() == {"prompt_embeds"}:
-            hashes.add(name, by_content=True)
+            named(name, by_content=True)
         return name
 
     MultiModalHasher.hash_kwargs = classmethod(hash_kwargs)
 
 
-def _mark_requests(hashes: MediaWatcher, header: str) -> None:
+def _mark_requests(mark_of: Callable[[Sequence[str]], str], header: str) -> None:
     from vllm.v1.engine.input_processor import InputProcessor
 
     original = InputProcessor.process_inputs
@@ -134,7 +126,7 @@ def _mark_requests(hashes: MediaWatcher, header: str) -> None:
     def process_inputs(*args: Any, **kwargs: Any) -> Any:
         request = original(*args, **kwargs)
         if request.mm_features:
-            mark = hashes.mark([item.mm_hash or item.identifier for item in request.mm_features])
+            mark = mark_of([item.mm_hash or item.identifier for item in request.mm_features])
             request.trace_headers = {**(request.trace_headers or {}), header: mark}
         return request
 

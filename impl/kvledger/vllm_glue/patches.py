@@ -45,11 +45,11 @@ class Events(NamedTuple):
     """Asked before a reset, which waits while this is true."""
 
 
-def listen(owner: Any, patch: Callable[..., object], listener: object, **options: Any) -> None:
+def listen(owner: Any, patch: Callable[..., object], listener: object, *arguments: Any) -> None:
     """Only the first listener installs the patch. The list lives on vLLM's object, so that it ends with that object."""
     listeners = vars(owner).setdefault("kvledger_listeners", {}).setdefault(patch, [])
     if not listeners:
-        patch(owner, listeners, **options)
+        patch(owner, listeners, *arguments)
     if listener not in listeners:
         listeners.append(listener)
 

@@ -79,9 +79,8 @@ def make_rank_side(
         has_tiers=bool(tiers),
         local_store_runs=attachment.alive if attachment else None,
     )
-    began_without = not client.has_joined()
     try:
-        if rank == 0 and self_tests and not began_without:
+        if rank == 0 and self_tests and client.has_joined():
             self_test(client, keys)
         shared = share_memory(attachment, settings, client, rank)
         parts = RankParts(
@@ -113,12 +112,11 @@ def register_caches(
     side: RankSide,
     kv_caches: dict[str, torch.Tensor],
     vllm_config: "VllmConfig",
-    settings: Settings,
     plan: GroupPlan,
-    keys: KeySpace,
     floats: Mapping[str, Floats],
 ) -> None:
     """The second step of the start: vLLM has allocated the KV cache."""
+    settings, keys = side.parts.settings, side.parts.keys
     stored = stored_layers(plan, kv_caches, keys.heads.per_shard if keys.heads is not None else 1)
     if plan.core_unit:
         check_copies(kv_caches, plan.num_blocks)
@@ -151,11 +149,7 @@ def share_memory(
 
 
 def make_placement(
-    attachment: LocalStore | None,
-    settings: Settings,
-    client: StoreClient,
-    shard: int,
-    shared: SharedMemory | None = None,
+    attachment: LocalStore | None, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None
 ) -> Placement | None:
     """None where there is nothing to choose: the owners of the local store end together."""
     if attachment is not None or settings.preferred_segment or settings.master_http == "off":

@@ -17,12 +17,20 @@ from kvledger.identity.tensor_digest import (
     ROW_WORDS,
     digests_of,
     keys_on,
-    on_device,
-    on_host,
     row_sums,
 )
 
 ROW_BYTES = 4 * ROW_WORDS
+
+
+def on_host(tensors):
+    return digests_of(tensors)[0]
+
+
+def on_device(tensors):
+    return digests_of(tensors, as_on_device=True)[0]
+
+
 both_ways = pytest.mark.parametrize("read", [on_host, on_device])
 
 

@@ -33,8 +33,8 @@ class Readable(Ranks):
     are_in_reach = False
     is_blind = False
 
-    def are_serving(self):
-        return False
+    def are_paused(self):
+        return True
 
     def read(self, **_):
         return None

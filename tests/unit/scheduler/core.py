@@ -44,13 +44,14 @@ class Core:
         decoded_only=False,
         most_pins=100,
         recorder=None,
-        no_local_cache=None,
+        engine=None,
         **facts,
     ):
+        engine = engine or Engine()
         plan = plans.make_plan(FULL, *groups, hash_block_size=facts.get("tail_unit"))
         self.plan = replace(plan, num_blocks=POOL_BLOCKS, **facts)
         self.pool = BlockPool(
-            POOL_BLOCKS, enable_caching=no_local_cache is None, hash_block_size=self.plan.hash_block_size
+            POOL_BLOCKS, enable_caching=engine.facts.has_prefix_cache, hash_block_size=self.plan.hash_block_size
         )
         self.tables = {}
         self.in_flight = []
@@ -64,8 +65,7 @@ class Core:
             decoded_only=decoded_only,
             recorder=recorder,
             clock=lambda: 0.0,
-            no_local_cache=no_local_cache,
-            engine=Engine(),
+            engine=engine,
             store=Store(),
         )
         self.side.blocks.bind(self.pool)

@@ -1,24 +1,27 @@
 """The scheduler side on a block pool that gives no block a hash."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from vllm.config import CacheConfig, MultiModalConfig
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 
 from kvledger.identity.media import HEADER
-from kvledger.scheduler.no_local_cache import NoLocalCache
+from kvledger.vllm_glue.engine import Engine, Facts
 from tests.support import ledgers
 from tests.unit.scheduler.core import BLOCK, WINDOW, Core
 from tests.unit.scheduler.test_confirmed import faults, is_saved
 
 
 def make_core(*groups, processor_cache_gb=4, interval=0, **facts):
-    config = SimpleNamespace(
+    config = mock.MagicMock(
+        max_concurrent_batches=1,
+        scheduler_config=SimpleNamespace(max_num_batched_tokens=8192, policy="fcfs"),
         cache_config=CacheConfig(enable_prefix_caching=False, prefix_cache_retention_interval=interval),
         model_config=SimpleNamespace(multimodal_config=MultiModalConfig(mm_processor_cache_gb=processor_cache_gb)),
     )
-    return Core(*groups, no_local_cache=NoLocalCache.of(config), **facts)
+    return Core(*groups, engine=Engine(Facts.of(config)), **facts)
 
 
 @pytest.mark.parametrize(

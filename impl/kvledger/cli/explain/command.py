@@ -11,7 +11,7 @@ from kvledger.cli.common import AsJson, console, error_console, told
 from kvledger.cli.explain.report import make_report
 from kvledger.cli.explain.show import show
 from kvledger.cli.explain.simulated import simulate
-from kvledger.cli.traces import check_plot, long_work, trace_paths, write_plot
+from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
 from kvledger.sizing.trace import read_trace
 
 
@@ -20,9 +20,7 @@ def explain(
         list[Path], typer.Argument(metavar="RECORDS...", help="Request records: files or directories of record_dir.")
     ],
     by_tenant: Annotated[bool, typer.Option("--by-tenant", help="Also split the prefill by cache_salt.")] = False,
-    plot: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")
-    ] = None,
+    plot: Plot = None,
     as_json: AsJson = False,
 ) -> None:
     """Tell why prompts miss, and what to do about it.

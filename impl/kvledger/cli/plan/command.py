@@ -15,7 +15,7 @@ from kvledger.cli.plan.plot import draw
 from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.scenario import Question, Scenario
 from kvledger.cli.plan.show import show
-from kvledger.cli.traces import check_plot, long_work, trace_paths, write_plot
+from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
 from kvledger.settings import config_values
 from kvledger.sizing.format import MOST_TOKENS, TimeUnit
 from kvledger.sizing.models import model_sizes
@@ -87,9 +87,7 @@ def plan(
     time_unit: Annotated[
         TimeUnit | None, typer.Option(help="The unit of the trace's timestamps. Default: that of its format.")
     ] = None,
-    plot: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")
-    ] = None,
+    plot: Plot = None,
     as_json: AsJson = False,
 ) -> None:
     """Calculate the hit rate, the reads and the wear for each size of the store's memory or disk.

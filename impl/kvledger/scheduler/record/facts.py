@@ -4,12 +4,11 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 
-from kvledger.cache.groups import GroupPlan, Piece
-from kvledger.keys import KeySpace
+from kvledger.cache.groups import Piece
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_metrics import Space
+from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn
-from kvledger.settings.config import Settings
 from kvledger.sizing.format import Facts
 from kvledger.tier import Rows, Tier
 
@@ -19,22 +18,18 @@ class EngineFacts:
 
     def __init__(
         self,
-        settings: Settings,
-        plan: GroupPlan,
-        keys: KeySpace,
+        context: Context,
         client: StoreClient | None,
         read_space: Callable[[], Space | None],
-        disks: Sequence[Tier] = (),
-        *,
-        has_cache: bool = True,
+        disks: Sequence[Tier],
     ) -> None:
-        self._cache_size = plan.num_blocks if has_cache else 0
-        self._plan = plan
-        self._keys = keys
+        self._cache_size = context.plan.num_blocks if context.engine.facts.has_prefix_cache else 0
+        self._plan = context.plan
+        self._keys = context.keys
         self._client = client
         self._read_space = read_space
         self._disks = disks
-        self._is_compressed = settings.compression != "off"
+        self._is_compressed = context.settings.compression != "off"
         self._block_bytes: dict[int, int] = {}  # by cache group
 
     def measure(self, turn: Turn, epoch: str) -> Facts | None:

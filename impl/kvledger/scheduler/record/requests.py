@@ -13,10 +13,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvledger.cache.groups import GroupPlan
 from kvledger.clock import real_time
-from kvledger.faults import Faults
-from kvledger.keys import KeySpace
+from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
@@ -47,30 +45,28 @@ class _Finished(msgspec.Struct, gc=False):
 
 
 class RequestRecord:
-    """`current_key` gives the key that the engines share. Without it, the record has a key of its own."""
+    """`current_key` gives the key that the engines share."""
 
     def __init__(
         self,
         directory: Path,
-        plan: GroupPlan,
-        keys: KeySpace,
+        context: Context,
         turns: Turns,
         facts: EngineFacts,
-        faults: Faults,
-        *,
-        prefills: Prefills | None = None,
-        current_key: Callable[[], bytes] | None = None,
+        prefills: Prefills,
+        current_key: Callable[[], bytes],
     ) -> None:
+        plan, keys = context.plan, context.keys
         self._prefills = prefills
         self._current_key = current_key
-        self._key = current_key() if current_key else secrets.token_bytes()
+        self._key = current_key()
         self._ids_of = functools.lru_cache(maxsize=2)(Ids)
         self._ids_of(self._key, keys.prefix())  # its imports would otherwise delay a step
         self._directory = directory
         self._keys = keys
         self._turns = turns
         self._engine_facts = facts
-        self._faults = faults
+        self._faults = context.faults
         self._engine = secrets.token_hex(4)
         self._chance = random.Random()  # vLLM seeds the global generator alike in all engines
         self._files = RecordFiles(directory, self._engine)
@@ -88,11 +84,9 @@ class RequestRecord:
 
     # -- the scheduler's thread ------------------------------------------------
 
-    def add(
-        self, request: "Request", hashes: Sequence[bytes] | None, epoch: str, state: RequestState | None = None
-    ) -> None:
+    def add(self, request: "Request", hashes: Sequence[bytes] | None, epoch: str, state: RequestState) -> None:
         """`hashes` is None if the request shares no blocks. A request that has ended within its prompt is left out."""
-        sources = state.sources if state else None
+        sources = state.sources
         prompt = sources.tokens if sources else request.num_prompt_tokens  # a streaming-input session's first input
         computed = request.num_computed_tokens
         if computed < prompt:
@@ -101,10 +95,10 @@ class RequestRecord:
             meaning = f"requests are left out of record_dir = {self._directory}; check that disk"
             self._faults.record("record behind", meaning)
             return
-        if state and len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state.turn, computed)) is not None:
+        if len(self._waiting) < EXAMPLES // 2 and (turn := self._turns.of(state.turn, computed)) is not None:
             self._examples.append((turn, epoch))
         noted = None
-        if sources and self._prefills:
+        if sources:
             noted = self._prefills.note(request, sources, request.block_hashes if hashes is None else hashes, self._key)
         step = self._hashes_in_block
         blocks = (computed if self._turns.decoded else request.num_prompt_tokens) // self._block_tokens
@@ -124,8 +118,7 @@ class RequestRecord:
         while not is_last:
             is_last = self._closed.wait(WRITE_EVERY_S)
             with self._faults.contained("the record of requests"):
-                if self._current_key is not None:
-                    self._key = self._current_key()
+                self._key = self._current_key()
                 if self._waiting:
                     self._write()
 
@@ -153,7 +146,7 @@ class RequestRecord:
     def _lines(self, finished: Sequence[_Finished], epoch: str) -> Iterator[Line]:
         keyed = self._ids_of(self._key, self._keys.prefix(epoch))
         noted = [one.noted for one in finished if one.noted]
-        prefills = self._prefills.describe(noted, keyed) if self._prefills else iter(())
+        prefills = self._prefills.describe(noted, keyed)
         all_ids = keyed.of_blocks([one.hashes for one in finished]).tolist()
         first = 0
         for one in finished:

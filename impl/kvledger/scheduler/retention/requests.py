@@ -6,7 +6,7 @@ from functools import partial
 
 from kvledger.clock import real_clock
 from kvledger.mooncake.client import StoreClient
-from kvledger.protocol import Job, Kind, Settled
+from kvledger.protocol import Job, Settled
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns, TurnState
 from kvledger.scheduler.retention.hints import Hints, read_hints
@@ -138,8 +138,8 @@ class Retention:
         return hold
 
     def settled(self, settled: Settled, running: KeptPrefix | None) -> None:
-        """`running` is what the job's request keeps, if that request still runs."""
-        if self._renewer is None or settled.job.kind is not Kind.STORE:
+        """`running` is what the save's request keeps, if that request still runs."""
+        if self._renewer is None:
             return
         # A long answer must not leave the prompt's state without a lease, and its position was unknown at the arrival.
         if running is not None and self.plan.slides and _states(self._turn(running.turn)) != running.states:

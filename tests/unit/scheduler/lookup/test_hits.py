@@ -29,7 +29,6 @@ from kvledger.scheduler.lookup.overtaking import Room
 from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
-from kvledger.scheduler.no_local_cache import NoLocalCache
 from kvledger.settings.config import Settings
 from kvledger.times import MISS_VALID_S
 from kvledger.vllm_glue import engine as glue
@@ -71,7 +70,9 @@ class Engine:
         self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
         shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
-        context = make_context(**shared, meter=self.meter, no_local_cache=None if shares_loads else NoLocalCache())
+        context = make_context(
+            **shared, meter=self.meter, engine=glue.Engine(glue.Facts(has_prefix_cache=shares_loads))
+        )
         context.observer.token_time = SimpleNamespace(seconds=0.01)
         self.lookups, self.groups = RequestLookups(context, self.service), len(plan.groups)
         self.hits = Hits(context, self.lookups if asks else None, lambda *told: self.forgotten.append(told), 0)

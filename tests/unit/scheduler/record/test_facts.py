@@ -13,9 +13,11 @@ from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.settings.config import Settings
 from kvledger.sizing.format import Facts
 from kvledger.tier import Stored
 from tests.support import plans
+from tests.support.contexts import make_context
 
 KEYS = KeySpace(namespace="n")
 PLAN = replace(plans.make_plan(plans.full(), plans.sliding(window=8)), num_ranks=2)
@@ -38,7 +40,7 @@ def objects(end=12):
 
 
 def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None, plan=PLAN):
-    settings = SimpleNamespace(compression=compression)
+    context = make_context(settings=Settings(compression=compression), plan=plan, keys=KEYS)
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
     client = None if memory is None else MemoryStore(memory)
     with tempfile.TemporaryDirectory() as root:
@@ -47,7 +49,7 @@ def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, com
         folder.write_all([Stored(key, memoryview(data), len(data)) for key, data in (files or {}).items()])
         if error:
             folder.read_each = folder.figures = mock.Mock(side_effect=error)
-        return EngineFacts(settings, plan, KEYS, client, lambda: space, [folder] if files else []).measure(turn, "e")
+        return EngineFacts(context, client, lambda: space, [folder] if files else []).measure(turn, "e")
 
 
 def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():

@@ -2,6 +2,7 @@
 
 import contextlib
 import hashlib
+import secrets
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
@@ -9,14 +10,14 @@ from unittest import mock
 import pytest
 
 from harness.faults import Gate
-from kvledger.faults import Faults
-from kvledger.keys import KeySpace
 from kvledger.scheduler.record import requests
+from kvledger.scheduler.record.prefills import Prefills
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import Facts
 from kvledger.sizing.reading import texts
 from tests.support import plans
+from tests.support.contexts import make_context
 from tests.support.limits import HANG_S
 
 HASHES = [hashlib.sha256(bytes([number])).digest() for number in range(256)]
@@ -26,10 +27,12 @@ class Recorder:
     """The thread writes only at the close. Before that, the test calls `write`."""
 
     def __init__(self, directory, plan, decoded):
-        self.directory, self.faults = directory, Faults("test")
+        context, key = make_context(plan=plan), secrets.token_bytes()
+        self.directory, self.faults = directory, context.faults
         self.measure = mock.Mock(return_value=None)
         turns = SimpleNamespace(decoded=decoded, of=lambda state, _: state.request.num_prompt_tokens or None)
-        self.record = RequestRecord(directory, plan, KeySpace(namespace="n"), turns, self, self.faults)
+        prefills = Prefills(plan, context.adapters, lambda _: 0)
+        self.record = RequestRecord(directory, context, turns, self, prefills, lambda: key)
         self.write = self.record._write
 
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
