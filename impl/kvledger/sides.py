@@ -320,7 +320,8 @@ class Sides:
     def observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
         """Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
         observer, settings = side.observer, self.settings
-        if compat.collects_stats(manager) and observer.store is None:
+        side.meter.on = compat.collects_stats(manager)
+        if side.meter.on and observer.store is None:
             usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
             store = watch_store(settings, self.attachment, usages)
             observer.collect_stats(manager, store, asks_for_disks=settings.has_disks)

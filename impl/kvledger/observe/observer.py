@@ -67,7 +67,6 @@ class Observer:
 
     def collect_stats(self, cache: "KVCacheManager", store: "StoreWatch | None", *, asks_for_disks: bool) -> None:
         """vLLM collects statistics: also count where hits come from, and what time they save."""
-        self.meter.on = True
         self.store = store
         self._savings = self._savings or Savings(self.meter, cache, self.token_time)
         self._asks_for_disks = asks_for_disks

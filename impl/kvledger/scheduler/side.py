@@ -266,7 +266,6 @@ class SchedulerSide(OldSchedulerCalls):
 
         Every step follows the weights and awaits its confirmation. A quiet step (`_may_be_quiet`) needs nothing else.
         """
-        self._engine.resume_admissions()
         forward = bool(output.num_scheduled_tokens)
         if forward:  # an empty step may come in the middle of an update, or while the ranks sleep
             self._follow_weights(admitting=False)
@@ -318,6 +317,7 @@ class SchedulerSide(OldSchedulerCalls):
 
         After a reset, vLLM admits a request again in the same step that lists the request as preempted (contract G7).
         """
+        self._engine.resume_admissions()  # only `match` stops them, and no step after `match` is quiet
         now = self._clock()
         prefetches = None
         with self._contained("lookups"):
