@@ -59,6 +59,7 @@ class Engine:
         folder: Folder | None = None,
         tiers: Sequence[DictTier] = (),
         shares_loads: bool = True,
+        budget: int = 0,
         **settings: Any,
     ) -> None:
         self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
@@ -75,7 +76,7 @@ class Engine:
         )
         context.observer.token_time = SimpleNamespace(seconds=0.01)
         self.lookups, self.groups = RequestLookups(context, self.service), len(plan.groups)
-        self.hits = Hits(context, self.lookups if asks else None, lambda *told: self.forgotten.append(told), 0)
+        self.hits = Hits(context, self.lookups if asks else None, lambda *told: self.forgotten.append(told), budget)
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
         tokens = self.hits.match(self.state(request), local, 0).tokens
@@ -857,9 +858,8 @@ def test_a_load_is_expected_to_take_as_long_as_the_last_load_of_its_tier(
 class TestAPrefetch:
     @pytest.fixture
     def e(self, make, folder):
-        engine = make(folder=folder)
+        engine = make(folder=folder, budget=99)
         engine.move_to_folder(4)
-        engine.hits.prefetches.most_blocks = 99
         return engine
 
     @pytest.mark.parametrize(
