@@ -162,6 +162,12 @@ class Settings:
         config_values.flag,
         "Also saves the KV of generated tokens. Turn it on if the next turn of a chat may reach another engine.",
     )
+    write_policy: Literal["write_through", "write_back"] = _setting(
+        "write_through",
+        config_values.choice("write_through", "write_back"),
+        "When a block is saved: as soon as it is computed, or shortly before vLLM evicts it. Choose `write_back` if routing "
+        "is sticky, and the store is at most about twice as large as all GPUs' KV caches.",
+    )
     cache_prefix: str = _setting(
         "",
         config_values.text,
