@@ -41,6 +41,8 @@ class Background:
             _await(lambda: all(lookup.done for lookup in self._lookups), "a lookup")
             self._lookups.clear()
             _await(lambda: engine.rank.rank_side.wait_idle(1.0), "a transfer")
+            if order := getattr(engine.connector.scheduler_side, "store_order", None):  # releases up to 0.7.0 have none
+                _await(lambda: order.renewals.flush(1.0), "the renewal of long prompts")
             if superseder := _superseder(engine):
                 superseder._queue(lambda: None)  # noqa: SLF001 - its own timer waits in real time
                 _await(lambda: superseder.wait_idle(1.0), "the removal of old states")

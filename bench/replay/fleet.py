@@ -42,6 +42,7 @@ class Case:
     engines: int
     folder: bool = False
     compression: bool = False
+    write_back: bool = False
     warm_up: float = 0.0
     """The hits of this share of the requests do not count."""
     record_dir: str | None = None
@@ -117,6 +118,8 @@ def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
         settings["decline_slow_loads"] = False  # loads take real time, so a slow machine would decline hits
     if case.record_dir:
         settings["record_dir"] = case.record_dir
+    if case.write_back:
+        settings["write_policy"] = "write_back"
     if case.compression:
         settings["compression"] = "zstd"
     if case.folder:

@@ -22,6 +22,7 @@ WEIGHT_CALLS = (
 )
 """The methods of vLLM's workers that write weights."""
 
+_MEMORY_CALLS = "checkpoint_prepare checkpoint_restore discard set_kv_cache_reclaimable sleep wake_up"
 _HARMLESS_BY_REASON = {
     "the engine's loop": """
         execute_dummy_batch execute_model next_kv_transfer_poll_time poll_kv_transfers probe_forward randomize_dummy_inputs
@@ -29,8 +30,7 @@ _HARMLESS_BY_REASON = {
     "changes adapters, which adapter_numbers.py follows": "add_lora remove_lora",
     "hands over data of tokens beside the KV": "flush_aux_output",
     "opens or closes a connection to a trainer": "init_weight_transfer_engine shutdown_weight_transfer_engine",
-    "gives memory away and takes it back; `effect_of` checks that the weights are kept": """
-        checkpoint_prepare checkpoint_restore discard set_kv_cache_reclaimable sleep wake_up""",
+    "gives memory away and takes it back; `effect_of` checks that the weights are kept": _MEMORY_CALLS,
     "moves experts between the ranks of one model": "elastic_ep_execute",
     "drops data that is computed again": "release_late_interaction_query_cache reset_encoder_cache reset_mm_cache",
     "the start": """
@@ -75,6 +75,11 @@ def effect_of(name: str, arguments: tuple[Any, ...]) -> Effect:
         )
         return Effect.WRITES if drops_weights else Effect.NONE
     return Effect.WRITES if name in WEIGHT_CALLS else Effect.UNKNOWN
+
+
+def may_discard_kv(name: str) -> bool:
+    """Whether the blocks of the KV cache may lose their bytes in this call."""
+    return name not in HARMLESS_CALLS or name in _MEMORY_CALLS.split()
 
 
 def wakes_weights(name: str, arguments: tuple[Any, ...]) -> bool | None:

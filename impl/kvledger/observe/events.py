@@ -12,8 +12,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 from itertools import groupby, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec.structs import replace
 from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
@@ -48,6 +49,36 @@ class Told:
         return dict(zip(self._names, self._hashes, strict=True))
 
 
+class Described(NamedTuple):
+    """Consecutive blocks of one group, and the event that says that they are stored."""
+
+    names: Sequence[bytes]
+    event: BlockStored
+
+    def part(self, first: int, stop: int) -> "Described":
+        event = self.event
+        by_block = {name: getattr(event, name, None) for name in ("block_hashes", "extra_keys", "lookahead_token_ids")}
+        part = replace(
+            event,
+            parent_block_hash=event.block_hashes[first - 1] if first else event.parent_block_hash,
+            token_ids=event.token_ids[first * event.block_size : stop * event.block_size],
+            **{name: values[first:stop] for name, values in by_block.items() if values is not None},
+        )
+        return Described(self.names[first:stop], part)
+
+
+def _parts_among(run: Described, wanted: set[bytes]) -> list[Described]:
+    if wanted.issuperset(run.names):
+        return [run]
+    parts, first = [], 0
+    for is_wanted, names in groupby(run.names, wanted.__contains__):
+        stop = first + len(list(names))
+        if is_wanted:
+            parts.append(run.part(first, stop))
+        first = stop
+    return parts
+
+
 def _last_64_bits(hashes: Sequence[Any]) -> list[Any]:
     number = int.from_bytes  # big-endian by default
     return [number(h[-8:]) for h in hashes]
@@ -72,12 +103,17 @@ class StoreEvents:
         self._specs: Sequence[tuple[str, int | None]] = manager.kv_cache_event_metadata
         self._named = naming()
         self._open: dict[int, tuple[Request, Sequence[int]]] = {}
+        self._described: dict[int, Sequence[Described]] = {}
         self._told: dict[bytes, Told] = {}  # oldest first
         self._events: list[BlockStored | BlockRemoved] = []
 
     def begin(self, job: Job, request: "Request", indices: Sequence[int]) -> None:
         """A job is told to the ranks. `indices` says which of the request's blocks it has at each position, ascending."""
         self._open[job.job_id] = request, indices
+
+    def begin_described(self, job: Job, described: Sequence[Described]) -> None:
+        """Like `begin`, for a job with some of these blocks."""
+        self._described[job.job_id] = described
 
     def _runs(self, indices: Sequence[int]) -> Iterable[tuple[Group, int, Sequence[int]]]:
         """Runs of blocks that follow each other in one group: that, the first block's index in it, and their positions."""
@@ -99,44 +135,48 @@ class StoreEvents:
         """Every rank has reported the job: what none of them misses is in the store, if its keys are still looked up."""
         job, bad = settled.job, settled.bad
         request, indices = self._open.pop(job.job_id, (None, ()))
-        if request is None or job.epoch != epoch:
+        described = self._described.pop(job.job_id, ())
+        new = set(job.hashes).difference(self._told, [job.hashes[position] for position in bad])
+        if not new or job.epoch != epoch:
             return
-        for group, first, positions in self._runs(indices):
-            names = job.hashes if len(positions) == len(job.hashes) else [job.hashes[p] for p in positions]
-            if not bad and self._told.keys().isdisjoint(names):
-                self._tell_stored(request, group, first, names, now)
-                continue
-            news = [p not in bad and name not in self._told for p, name in zip(positions, names, strict=True)]
-            for is_new, part in groupby(range(len(news)), news.__getitem__):
-                if is_new:
-                    new = list(part)
-                    self._tell_stored(request, group, first + new[0], names[new[0] : new[-1] + 1], now)
+        if request is not None and indices:
+            described = self.describe(request, indices, job.hashes)
+        for run in described:
+            for names, event in _parts_among(run, new):
+                self._told.update(dict.fromkeys(names, Told(event.group_idx, names, event.block_hashes, now)))
+                self._events.append(event)
+                new.difference_update(names)
         self.gone(list(islice(self._told, max(0, len(self._told) - MOST_TOLD))), now)
 
-    def _tell_stored(self, request: "Request", group: Group, first: int, names: Sequence[bytes], now: float) -> None:
-        """The request's blocks from `first` on, as many as there are names, are in the store."""
+    def describe(self, request: "Request", indices: Sequence[int], names: Sequence[bytes]) -> list[Described]:
+        """The events for the request's blocks at these indices."""
+        described = []
+        for group, first, positions in self._runs(indices):
+            of_run = names if len(positions) == len(names) else [names[position] for position in positions]
+            if event := self._event(request, group, first, len(of_run)):
+                described.append(Described(of_run, event))
+        return described
+
+    def _event(self, request: "Request", group: Group, first: int, count: int) -> BlockStored | None:
         size, per_block = group.block_size, group.block_size // self._plan.hash_block_size
-        end, made = first + len(names), request.block_hashes
+        end, made = first + count, request.block_hashes
         hashes = self._named(made[(first + 1) * per_block - 1 : end * per_block : per_block])
-        if len(hashes) < len(names):  # a streaming session has dropped these tokens: nobody can say what they were
-            return
+        if len(hashes) < count:  # a streaming session has dropped these tokens: nobody can say what they were
+            return None
         lora = request.lora_request
         kind, window = self._specs[group.index]
-        self._told.update(dict.fromkeys(names, Told(group.index, names, hashes, now)))
-        self._events.append(
-            BlockStored(
-                block_hashes=hashes,
-                parent_block_hash=self._named([made[first * per_block - 1]])[0] if first else None,
-                token_ids=request.all_token_ids[first * size : end * size],
-                block_size=size,
-                group_idx=group.index,
-                lora_id=lora.adapter_id if lora else None,
-                lora_name=lora.name if lora else None,
-                kv_cache_spec_kind=kind,
-                kv_cache_spec_sliding_window=window,
-                **event_fields(self._pool, request, range(first * size, end * size, size)),
-                **self._labels,
-            )
+        return BlockStored(
+            block_hashes=hashes,
+            parent_block_hash=self._named([made[first * per_block - 1]])[0] if first else None,
+            token_ids=request.all_token_ids[first * size : end * size],
+            block_size=size,
+            group_idx=group.index,
+            lora_id=lora.adapter_id if lora else None,
+            lora_name=lora.name if lora else None,
+            kv_cache_spec_kind=kind,
+            kv_cache_spec_sliding_window=window,
+            **event_fields(self._pool, request, range(first * size, end * size, size)),
+            **self._labels,
         )
 
     def gone(self, names: Iterable[bytes], asked_at: float) -> None:

@@ -90,6 +90,16 @@ JOB_TIME = _metric(
     Type.HISTOGRAM, "job_seconds", "Time from the start of a save or load until its last rank has finished", "kind"
 )
 DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks whose save was skipped or deferred", "reason")
+WRITE_BACK = _metric(
+    Type.COUNTER,
+    "write_back_blocks_total",
+    "Blocks whose save write-back had deferred: saved, lost (evicted before a save succeeded), or cleared (by a cache "
+    "reset, a sleep or new weights)",
+    "result",
+)
+LEASE_CALLS = _metric(
+    Type.COUNTER, "lease_calls_total", "Calls to the master that protect the beginnings of long prompts", "rank"
+)
 LOOKUPS = _metric(
     Type.COUNTER, "lookups_total", "Lookups by their result. Every result except answered is a miss", "result"
 )

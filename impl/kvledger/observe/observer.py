@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.request import Request
 
-    from kvledger.observe.events import StoreEvents
+    from kvledger.observe.events import Described, StoreEvents
     from kvledger.observe.store_watch import StoreWatch
 
 P = ParamSpec("P")
@@ -128,6 +128,19 @@ class Observer:
             frontier, retry = self._ledger.progress(request.request_id)
             fields = self._table(request, emission.table) | _fields(emission.job)
             self._record("EmitStore", storable=storable, frontier=frontier, retry=retry, **fields)
+
+    @_contained
+    def defer(
+        self, request: "Request", indices: Sequence[int], names: Sequence[bytes], kept: "list[Described]"
+    ) -> None:
+        """The request will be gone when these blocks are saved, so their events are made now, and added to `kept`."""
+        if self.events is not None:
+            kept += self.events.describe(request, indices, names)
+
+    @_contained
+    def write_back(self, job: Job, described: "Sequence[Described]") -> None:
+        if self.events is not None:
+            self.events.begin_described(job, described)
 
     @_contained
     def step(self, jobs: Iterable[Job], now: float) -> None:

@@ -248,6 +248,11 @@ class Ledger(OldLedgerCalls):
             return False
         return storable > tracker.frontier or (bool(tracker.retry) and min(tracker.retry.values()) <= now)
 
+    def may_store(self, request_id: str) -> bool:
+        """Whether `EmitStore` trusts the blocks of the request's current generation."""
+        tracker = self._trackers.get(request_id)
+        return tracker is not None and tracker.may_store and not self._mute
+
     def is_through(self, request_id: str, limit: int) -> bool:
         """Whether nothing is left to store of the request's first `limit` blocks, unless a job of it fails later."""
         tracker = self._trackers.get(request_id)
@@ -308,6 +313,14 @@ class Ledger(OldLedgerCalls):
         tracker = self._trackers.get(request_id)
         if tracker is None or not tracker.may_store or not self._pins.all_fit(len(block_ids)):
             return None
+        return self._emit_alone(request_id, block_ids, hashes, now)
+
+    def emit_write_back(self, block_ids: Sequence[int], hashes: Sequence[bytes], *, now: float) -> Job | None:
+        """`EmitStore` for cached blocks that no request has. The store may have evicted what it had of them."""
+        self.forget_known(hashes)
+        return self._emit_alone("", block_ids, hashes, now)
+
+    def _emit_alone(self, request_id: str, block_ids: Sequence[int], hashes: Sequence[bytes], now: float) -> Job | None:
         own = f"{request_id}\0"  # no request's id
         self.begin_generation(own)
         job = self.emit_store(own, len(block_ids), block_ids, hashes, now=now)
@@ -590,6 +603,10 @@ class Ledger(OldLedgerCalls):
     def reserved(self) -> int:
         """The number of blocks that abandoned loads hold."""
         return self._reserved
+
+    @property
+    def pins_left(self) -> int:
+        return self._pins.left
 
     def may_reserve(self) -> bool:
         """Whether a new load may start. No reservation can be refused, so only fewer loads keep the pool from filling up."""

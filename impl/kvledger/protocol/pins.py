@@ -44,6 +44,11 @@ class PinTable:
         return len(self._pinned) + blocks <= self._max_blocks
 
     @property
+    def left(self) -> int:
+        """How many more blocks may be pinned."""
+        return self._max_blocks - len(self._pinned)
+
+    @property
     def is_full(self) -> bool:
         """Whether no block may be pinned that is not pinned already."""
         return len(self._pinned) >= self._max_blocks

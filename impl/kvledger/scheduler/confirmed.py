@@ -144,6 +144,10 @@ class ConfirmedBlocks:
             self._faults.record(fault.value, f"{_MEANINGS[fault]}; its further blocks are not saved")
         return self.marks.may_save(writer)
 
+    def writer_of(self, request: "Request") -> Writer:
+        """The request's newest admission."""
+        return self._writers[request]
+
     def emitted(self, job: Job, request: "Request") -> None:
         """The job saves blocks of the request's newest admission."""
         self.marks.emitted(job, self._writers[request])

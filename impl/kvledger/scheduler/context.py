@@ -17,6 +17,7 @@ from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.no_local_cache import NumberedMedia
 from kvledger.scheduler.request_options import Options
+from kvledger.scheduler.write_policy import writes_back
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.engine import Engine
 
@@ -36,6 +37,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.faults = faults = Faults("scheduler")
+        self.writes_back = writes_back(self.settings, self.plan, self.engine.facts)
         self.options = Options(faults)
         self.adapters = Adapters()
         media = None if self.settings.trust_media_names else Media(faults)

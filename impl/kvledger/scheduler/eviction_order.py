@@ -30,12 +30,12 @@ class EvictionOrder:
     def __init__(self, blocks: Blocks, admissions: Admissions) -> None:
         self._blocks = blocks
         self._admissions = admissions
-        self._owners: dict[int, Admission] = {}
-        """By store job that has pins."""
+        self._owners: dict[int, list[Admission]] = {}
+        """By store job that has pins. Any number of requests may hit the blocks of a write-back."""
         self._pins: dict[Admission, _Pins] = {}
 
     def pinned(self, job: Job, admission: Admission) -> None:
-        self._owners[job.job_id] = admission
+        self._owners.setdefault(job.job_id, []).append(admission)
         if admission not in self._pins:
             self._pins[admission] = _Pins(self._blocks.lists_of(admission.request_id))
         self._pins[admission].jobs += 1
@@ -50,7 +50,7 @@ class EvictionOrder:
 
         Returns the `beginning` of each such admission, which is 0 once its last pin has ended.
         """
-        owners = Counter(self._owners.pop(one.job_id) for one in released if one.job_id in self._owners)
+        owners = Counter(owner for one in released for owner in self._owners.pop(one.job_id, ()))
         beginnings = {}
         for admission, jobs in owners.items():
             pins = self._pins[admission]

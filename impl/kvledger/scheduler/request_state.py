@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from kvledger.protocol import Job
 from kvledger.scheduler.conversations.turns import TurnState
+from kvledger.scheduler.deferred import Origin
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.placement_hints import Home
 from kvledger.scheduler.retention.requests import KeptPrefix
@@ -56,6 +57,9 @@ class Admission:
     cached_states: set[int] = field(default_factory=set)
     """The positions of recurrent states to save from vLLM's cache, as soon as they have names."""
     home: Home | None = None
+    deferred: int = 0
+    """How many of its blocks write-back has looked at."""
+    origin: Origin | None = None
     window_ends: range = range(0)
     window_blocks: Mapping[tuple[int, int], int] = field(default_factory=dict)
     """The blocks that `AnswerWindows` keeps for `window_ends`, by cache group and index in that group's table."""

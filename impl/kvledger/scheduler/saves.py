@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from kvledger.cache.groups import Piece
 from kvledger.identity.names import final_tokens, named_tokens
 from kvledger.protocol import NO_BLOCK, Job, Released, Settled
+from kvledger.protocol.ledger import ReadBlocks
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.answer_windows import AnswerWindows
 from kvledger.scheduler.context import Context
@@ -21,6 +22,8 @@ from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.no_local_cache import reachable
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_state import Admission
+from kvledger.scheduler.store_order import StoreOrder
+from kvledger.scheduler.write_back import WriteBack
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -34,7 +37,14 @@ class Saves:
     """The store jobs of one engine. `prompts` says whether it stores prompts. For `soft_pin`, see `Retention.soft_pin`."""
 
     def __init__(
-        self, context: Context, admissions: Admissions, soft_pin: Callable[[Job], bool], *, prompts: bool
+        self,
+        context: Context,
+        admissions: Admissions,
+        soft_pin: Callable[[Job], bool],
+        *,
+        prompts: bool,
+        write_back: WriteBack | None,
+        store_order: StoreOrder | None,
     ) -> None:
         self.plan = context.plan
         self.ledger = context.ledger
@@ -54,6 +64,10 @@ class Saves:
 
         A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
         """
+        self._write_back = write_back
+        self._deferring: dict[Admission, None] = {}
+        """The admissions whose saves are left to write-back."""
+        self._store_order = store_order
         self._placement_hints = PlacementHints(self.plan)
         self._windows = AnswerWindows(self.plan, self.blocks)
         self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
@@ -68,9 +82,17 @@ class Saves:
 
     def begin(self, admission: Admission) -> None:
         self.pending[admission] = None
+        if self._write_back is not None:
+            if self._write_back.may_defer(admission):
+                self._deferring[admission] = None
+            for job in self._write_back.jobs_on(admission):
+                self.order.pinned(job, admission)
 
     def end(self, admission: Admission) -> None:
         self.pending.pop(admission, None)
+        self._deferring.pop(admission, None)
+        if self._store_order is not None:
+            self._store_order.ended(admission)
         self._with_cached_states.pop(admission, None)
         self._windows.release(admission)
 
@@ -92,6 +114,9 @@ class Saves:
     def emit(self, output: "SchedulerOutput", now: float) -> list[Job]:
         """The step's jobs for whole blocks. Only pending requests are looked at, so a decode step costs nothing."""
         jobs: list[Job] = []
+        if self._write_back is not None and not self._write_back.has_room:
+            self.pending.update(self._deferring)
+            self._deferring.clear()
         for admission, idle_until in self.pending.copy().items():
             if idle_until is not None and now < idle_until:
                 continue
@@ -150,7 +175,8 @@ class Saves:
         if not ((has_state or has_new_blocks) and self._wants_end(request, end)):
             return []
         admission.state.turn.state_positions.add(end)
-        return self.ends.save_last(admission, end, self._first(request), now)
+        first = admission.deferred if admission in self._deferring else self._first(request)
+        return self.ends.save_last(admission, end, first, now)
 
     def _wants_end(self, request: "Request", end: int) -> bool:
         if not self.saves_ends or end % self.plan.hit_unit or not self.confirmed.may_save(request):
@@ -196,7 +222,11 @@ class Saves:
         storable = admission.offered = self._storable(admission, num_scheduled, most)
         read = partial(self._read, output, admission, storable)
         limit = self.plan.hit(most)
+        if self._write_back is not None and admission in self._deferring:
+            self._defer(self._write_back, admission, read, limit)
+            return None
         emission = self.ledger.offer(request_id, storable, limit, read, now=now)
+        leases = self._store_order is not None and self._store_order.follow(admission, emission, limit)
         self.observer.emit_store(request, storable, emission)
         if self._keeps_windows:
             self._windows.follow(admission, min(most, request.num_computed_tokens + num_scheduled))
@@ -211,7 +241,18 @@ class Saves:
             # The ledger has emitted the job, so the job must reach the ranks, with or without its hints.
             with self.observer.faults.contained("placing a save"):
                 admission.home = self._choose_home(request, emission.indices[0], limit)
-        return self._with_hints(admission, emission.job)
+        if self._write_back is not None:
+            self._write_back.deferred.drop(emission.job.block_ids)
+        return self._with_hints(admission, replace(emission.job, leases=True) if leases else emission.job)
+
+    def _defer(self, write_back: WriteBack, admission: Admission, read: ReadBlocks, limit: int) -> None:
+        """Leave to write-back exactly the blocks that this step could have saved."""
+        is_due = admission.offered > admission.deferred and self.ledger.may_store(admission.request_id)
+        if is_due and (blocks := read(admission.deferred)) is not None:
+            home_at = partial(self._choose_home, admission.request, limit=limit)
+            write_back.defer(admission, *blocks, admission.offered, home_at)
+        if admission.offered >= limit:
+            del self.pending[admission]
 
     def _first_step(self, admission: Admission) -> None:
         hit = admission.request.num_computed_tokens
@@ -306,6 +347,10 @@ class Saves:
         """A store job is over. Returns the names of its objects that must be removed."""
         job = settled.job
         self.confirmed.marks.settled(job)
+        if self._write_back is not None:
+            self._write_back.settled(settled)
+        if self._store_order is not None:
+            self._store_order.settled(job)
         if settled.bad and settled.current and (admission := self.admissions.get(settled.request_id)):
             self.pending[admission] = None
         first = self._after_nan.pop(job.job_id, None)

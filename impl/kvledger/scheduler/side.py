@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
 from kvledger.clock import real_time
+from kvledger.identity.rank_calls import may_discard_kv, name_of
 from kvledger.keys import KeySpace
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.sharing import Sharing
@@ -46,8 +47,10 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.saves import Handed, Saves
+from kvledger.scheduler.store_order import StoreOrder
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
+from kvledger.scheduler.write_back import WriteBack
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import writes
 from kvledger.vllm_glue.engine import Engine
@@ -138,16 +141,30 @@ class SchedulerSide(OldSchedulerCalls):
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks if store else 0)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
         self._upkeep = Upkeep(context, store, lookups, self._most_saved, saves_prompts=may_save and not decoded_only)
-        self._saves = Saves(context, self._admissions, self._upkeep.retention.soft_pin, prompts=not decoded_only)
+        self._write_back: WriteBack | None = None
+        if context.writes_back:
+            self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
+        self.store_order: StoreOrder | None = None
+        if store and store.ordered_blocks and lookups is not None:
+            self.store_order = StoreOrder(context, lookups, store.ordered_blocks)
+        self._saves = Saves(
+            context,
+            self._admissions,
+            self._upkeep.retention.soft_pin,
+            prompts=not decoded_only,
+            write_back=self._write_back,
+            store_order=self.store_order,
+        )
         events = Events(
             pool=self.confirmed if plan.groups else None,
             step_ended=lambda output: self.step_ended(output),  # noqa: PLW0108 - a subclass may wrap it later
             before_reset=self._before_reset,
             after_reset=self._after_reset,
-            before_rank_call=self._weights.before_call,
+            before_rank_call=self._before_rank_call,
             after_rank_call=self._weights.ranks_called,
             needs_step=lambda: self.confirmed.marks.owes_verdicts,
             holds_blocks=self.holds_blocks,
+            free_queue=self._write_back.queue if self._write_back else None,
         )
         engine.listen(events)
 
@@ -300,8 +317,8 @@ class SchedulerSide(OldSchedulerCalls):
     def _may_be_quiet(self) -> bool:
         """Whether this step leaves nothing for `_find_work`. Whatever waits for a later step must be listed here.
 
-        Further steps with as many tokens are then quiet, until vLLM brings, admits, preempts or ends a request, or the
-        epoch changes. No report can come meanwhile, because no job is open.
+        Further steps with as many tokens are then quiet, until vLLM brings, admits, preempts or ends a request, the
+        epoch changes, or write-back has to move on. No report can come meanwhile, because no job is open.
         """
         return not (
             self._saves.pending
@@ -311,6 +328,9 @@ class SchedulerSide(OldSchedulerCalls):
             or self._copy_check.wants_blocks
             or self._plan.recurrent  # vLLM may hand over a state in any step
         )
+
+    def _wake(self) -> None:
+        self._quiet_tokens = None
 
     def _find_work(self, output: "SchedulerOutput") -> _Work:
         """A preempted id ends its generation only if the generation is older than the preemption.
@@ -330,11 +350,7 @@ class SchedulerSide(OldSchedulerCalls):
         if output.has_sync_kv_loads:  # kvledger itself never loads within a step
             self._sibling_loads()
         loads = self._emit_loads(now) if self._accepted else []
-        if Kind.STORE in self._never:
-            self._saves.pending.clear()
-            stores = []
-        else:
-            stores = self._saves.emit(output, now)
+        stores = self._emit_stores(output, now, has_loads=bool(loads))
         tails, unproven = self._saves.ends.take()
         stores += tails
         self._upkeep.scheduled(output, stores, self._admissions)
@@ -346,6 +362,19 @@ class SchedulerSide(OldSchedulerCalls):
             self._drop([*dropped, *unproven])
         early_loads = self.early_loads.among(loads, output, previous_in_flight=self.confirmed.awaits_output)
         return _Work(loads, stores, early_loads, samples, prefetches)
+
+    def _emit_stores(self, output: "SchedulerOutput", now: float, *, has_loads: bool) -> list[Job]:
+        if Kind.STORE in self._never:
+            self._saves.pending.clear()
+            return []
+        if self._write_back is None:
+            return self._saves.emit(output, now)
+        self._cancelled += self._write_back.begin_step(output)
+        stores = self._saves.emit(output, now)
+        # Other empty steps only wait for transfers. New pins would keep an idle engine busy, and delay a reset.
+        if output.num_scheduled_tokens or has_loads or output.finished_req_ids:
+            stores += self._write_back.emit(now)
+        return stores
 
     def _sibling_loads(self) -> None:
         if Kind.STORE not in self._never and not self._ledger.mute:
@@ -460,6 +489,8 @@ class SchedulerSide(OldSchedulerCalls):
                 self._settle(settled)
         if released:
             self.blocks.release(released)
+            if self._write_back is not None:
+                self._write_back.released(released)
             for admission, blocks in self._saves.order.released(released).items():
                 self._hits.overtaking.keep_beginning(admission, blocks)
 
@@ -571,6 +602,7 @@ class SchedulerSide(OldSchedulerCalls):
     def _after_reset(self, is_empty: bool) -> None:
         if is_empty:
             self.observer.cache_emptied()
+            self._forget_deferred()
         elif self._engine.has_core:
             self.reset_refused()
 
@@ -578,6 +610,16 @@ class SchedulerSide(OldSchedulerCalls):
         """Trainers ignore a refusal. If no request has KV, only transfers have caused it, and they must not keep old KV alive."""
         if not any(request.num_computed_tokens for request in self._requests):
             self.blocks.evict_all()
+
+    def _before_rank_call(self, method: object, arguments: tuple[Any, ...]) -> bool:
+        may_matter = self._weights.before_call(method, arguments)
+        if self._write_back is not None and may_matter and may_discard_kv(name_of(method)):
+            self._write_back.forget()  # a trainer may call the ranks without a reset, so the blocks keep their hashes
+        return may_matter
+
+    def _forget_deferred(self) -> None:
+        if self._write_back is not None:
+            self._write_back.forget()
 
     def _follow_weights(self, *, admitting: bool) -> None:
         if epoch := self._weights.follow(self._ledger, admitting=admitting):
@@ -589,6 +631,7 @@ class SchedulerSide(OldSchedulerCalls):
         for admission in list(self._admissions.values()):
             if admission.request_id not in loading:
                 self._end_admission(admission)
+        self._forget_deferred()
         self._hits.reset()
         self._upkeep.retention.reset(self._ledger.epoch)
         self.observer.reset(loading, self._clock())
@@ -639,6 +682,8 @@ class SchedulerSide(OldSchedulerCalls):
         """End the lookup thread and its client, within a time limit."""
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._upkeep.close()
+        if self.store_order is not None:
+            self.store_order.renewals.close(deadline - real_time())
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

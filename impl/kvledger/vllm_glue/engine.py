@@ -25,6 +25,7 @@ UNTOLD = "default"
 class Facts:
     """What does not change while the engine serves. The defaults allow nothing that needs a promise of vLLM."""
 
+    kv_role: str | None = "kv_both"
     ranks: int = 1
     steps_in_flight: int = 1
     step_tokens: int = 8192
@@ -57,6 +58,7 @@ class Facts:
         cache, media = vllm_config.cache_config, vllm_config.model_config.multimodal_config
         stages = parallel.pipeline_parallel_size
         return cls(
+            kv_role=vllm_config.kv_transfer_config.kv_role,
             ranks=stages * parallel.tensor_parallel_size * parallel.prefill_context_parallel_size,
             steps_in_flight=vllm_config.max_concurrent_batches,
             step_tokens=getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens,
@@ -104,6 +106,10 @@ class Engine:
         patches.listen(pool, patches.on_reset, self._events)
         if self._events.pool is not None:
             patches.listen(pool, patches.watch_pool, self._events.pool)
+        if (queue := self._events.free_queue) is not None:
+            queue.pool = pool
+            patches.listen(pool, patches.watch_pool, queue)
+            patches.listen(pool, patches.on_touch, queue)
 
     def bind(self, manager: "KVCacheManager", connector: object) -> None:
         """vLLM's scheduler makes its cache after its connector, and then calls this."""

@@ -92,7 +92,10 @@ REACHED: Mapping[str, str] = {
         __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager
         pause_state set_pause_state/2 running max_num_running_reqs num_waiting_for_streaming_input schedule>allocate_slots""",
     "vllm.v1.core.encoder_cache_manager:EncoderCacheManager": "cached",
-    "vllm.v1.core.block_pool:BlockPool": "get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3",
+    "vllm.v1.core.block_pool:BlockPool": """
+        get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3 free_block_queue""",
+    "vllm.v1.core.kv_cache_utils:FreeKVCacheBlockQueue": """
+        iter_blocks_after/2 remove/2 fake_free_list_head num_free_blocks remove>prev_free_block remove>next_free_block""",
     "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc sleeping_tags",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache",
     "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",

@@ -8,6 +8,8 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from kvledger.vllm_glue.free_queue import FreeQueue
+
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -43,6 +45,8 @@ class Events(NamedTuple):
     """Asked after the last request of an engine inside the calling program."""
     holds_blocks: Callable[[], bool]
     """Asked before a reset, which waits while this is true."""
+    free_queue: FreeQueue | None = None
+    """Hears of each block that leaves vLLM's free queue. Only write-back needs this."""
 
 
 def listen(owner: Any, patch: Callable[..., object], listener: object, *arguments: Any) -> None:
@@ -108,6 +112,18 @@ def watch_pool(pool: "BlockPool", watchers: list[PoolWatcher]) -> None:  # noqa:
     pool.cache_full_blocks = cache_full
     pool.cache_partial_block = cache_partial
     pool.move_block_hashes = move
+
+
+def on_touch(pool: "BlockPool", queues: list[FreeQueue]) -> None:
+    """A hit or a pin takes a block out of the free queue, and so may another connector."""
+    touch = without_owner(pool, "touch")
+
+    def tell_and_touch(blocks: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
+        for queue in queues:
+            queue.touched(blocks)
+        return touch(blocks, *args, **kwargs)
+
+    pool.touch = tell_and_touch
 
 
 def on_step_output(scheduler: Any, listeners: list[Events]) -> None:

@@ -80,6 +80,7 @@ def test_every_setting_can_come_from_the_environment() -> None:
     special |= {"master_server_address": "h:1", "max_batch_bytes": "1MB", "staging_bytes": "1MB"}
     special |= {"weights_digest": "full", "integrity": "crc32c", "share_tp": "on", "master_http": "off"}
     special |= {"compression": "zstd", "secret_file": "/run/secret", "metrics_address": "h:2"}
+    special |= {"write_policy": "write_back"}
     for name, default, _ in reference():
         text = special.get(name, values[type(default)])
         if isinstance(default, int) and not isinstance(default, bool) and "bytes" not in name and "size" not in name:

@@ -148,7 +148,8 @@ class StagedSave:
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
         tier_frees_slots = self._takers() and not self.staging.quarantined()
         is_failing = self.context.store_health.has_failed(NAME) and not tier_frees_slots
-        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if is_failing else math.inf)
+        waits_briefly = is_failing or job.is_write_back
+        timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if waits_briefly else math.inf)
         most = min(len(left), self.staging.batch_objects, self._slot_rows(group))
         slot = self.staging.take(most, timeout_s)
         if slot is None:
@@ -309,6 +310,8 @@ class StagedSave:
                 batch.note(row, result)
         for batch, rows in stored.items():
             batch.prove(rows)
+        to_lease = [batch.keys[row] for batch, rows in stored.items() if batch.job.leases for row in rows]
+        self.context.store.calls.lease(to_lease)
         return codes
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
