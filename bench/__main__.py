@@ -72,7 +72,7 @@ PARTS = {
     "node": cases.PARTS,
     "folder": ("hits", "writes", "busy", "start"),
     "peers": ("kvledger", "lmcache", "offloading"),
-    "replay": ("memory", "folder", "compression", "cost", "no_store"),
+    "replay": ("memory", "folder", "compression", "cost", "no_store", "write_back"),
     "busy_gpu": tuple(busy_cases.CASES),
     "idle_hit": ("long", "short"),
 }

@@ -10,6 +10,7 @@ BASELINE_COMMIT = "44b12d83"
 LIMITED = "limited"
 OWN_CACHE = "own_cache"
 NO_READS = "no_reads"
+WRITE_BACK = "write_back"
 SSD_TIER = "ssd_tier"
 TITLES = {
     KVLEDGER: "kvledger",
@@ -19,9 +20,10 @@ TITLES = {
     OFFLOADING: "vLLM's offloading",
     OWN_CACHE: "vLLM's own cache",
     NO_READS: "all hits in memory",
+    WRITE_BACK: "with write-back",
     SSD_TIER: "Mooncake's SSD tier",
 }
-SIMULATED_GPU = (KVLEDGER, LIMITED, BASELINE, IN_TREE, OFFLOADING, OWN_CACHE, NO_READS)
+SIMULATED_GPU = (KVLEDGER, LIMITED, BASELINE, IN_TREE, OFFLOADING, OWN_CACHE, NO_READS, WRITE_BACK)
 REAL_ENGINES = (KVLEDGER, BASELINE, IN_TREE, OFFLOADING)
 REAL_DISK = (KVLEDGER, OFFLOADING, SSD_TIER)
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING
 from bench.node.models import Model
-from bench.sides import BASELINE, LIMITED, NO_READS, OWN_CACHE
+from bench.sides import BASELINE, LIMITED, NO_READS, OWN_CACHE, WRITE_BACK
 
 FAILED = "failed"
 """A file with this name tells all trials to end."""
@@ -55,6 +55,8 @@ CASES = {
     "memory": Case(title="hits from memory"),
     "state": Case(title="recurrent state", model=HYBRID),
     "ranks": Case(title="two ranks", ranks=2),
+    "evictions": Case(title="a cache that evicts", cached=20, sides=(KVLEDGER, WRITE_BACK)),
+    "full_cache": Case(title="a cache that is often full", cached=8, sides=(KVLEDGER, WRITE_BACK)),
     "disk": _DISK,
     "disk_state_ranks": replace(
         _DISK, title="a busy disk, recurrent state, two ranks", model=HYBRID, ranks=2, sides=(KVLEDGER, BASELINE)

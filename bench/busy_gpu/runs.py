@@ -11,8 +11,8 @@ from typing import Any
 from bench import commits
 from bench.busy_gpu import cases
 from bench.busy_gpu.cases import CASES, FROM_DISK, FROM_MEMORY, NEW
-from bench.harness import Findings, Options
-from bench.sides import BASELINE, BASELINE_COMMIT, OWN_CACHE, SIMULATED_GPU, titles
+from bench.harness import KVLEDGER, Findings, Options
+from bench.sides import BASELINE, BASELINE_COMMIT, OWN_CACHE, SIMULATED_GPU, WRITE_BACK, titles
 from bench.summary import Summary
 from harness.children import ChildError, run_module
 
@@ -85,6 +85,7 @@ def summary(title: str, trials: Trials, columns: dict[str, str]) -> Summary:
     kinds = next(iter(trials.values()))[0]["first_ms"]
     for kind in (kind for kind in (FROM_DISK, FROM_MEMORY, NEW) if kind in kinds):
         bases = [base for base in (OWN_CACHE, BASELINE) if base in trials]
+        bases += [KVLEDGER] if {KVLEDGER, WRITE_BACK} <= trials.keys() else []
         for name, figure in (("mean", statistics.fmean), ("p90", _p90)):
             row = f"{name} TTFT of {kind}"
             ms = {side: [figure(seed["first_ms"][kind]) for seed in seeds] for side, seeds in trials.items()}

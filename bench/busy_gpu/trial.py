@@ -15,7 +15,7 @@ from bench.connectors import CONNECTORS
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING, RAW
 from bench.node.engine import Node, shape_of, tokens
 from bench.node.shrinking import shrink
-from bench.sides import LIMITED, NO_READS, OWN_CACHE
+from bench.sides import LIMITED, NO_READS, OWN_CACHE, WRITE_BACK
 from harness.audit import store_client
 from kvledger.observe import savings
 from kvledger_conformance.engine import compat
@@ -63,6 +63,8 @@ def _start(stack: ExitStack, case: Case, side: str) -> Node:
         scheduler_config(case).max_num_inflight_kv_loads = case.most_loads
     shrink(stack, case.model.shrink, PADDING if case.disk else 1.0)
     settings: dict[str, Any] = {"load_threads": LOAD_THREADS}
+    if side == WRITE_BACK:
+        settings["write_policy"] = "write_back"
     if case.disk:
         folder = tempfile.TemporaryDirectory(prefix="bench-", ignore_cleanup_errors=True)
         settings["disk_dir"] = stack.enter_context(folder)
@@ -74,6 +76,7 @@ class Trial:
 
     def __init__(self, stack: ExitStack, case: Case, side: str, arrivals: Sequence[Arrival]) -> None:
         self._disk = Disk(stack, DISK_BYTES_PER_S * case.ranks / GPUS / case.model.shrink)
+        self._side = side
         self._node = _start(stack, case, side)
         prompts = {one: tokens(BLOCK) * (one.tokens // BLOCK) for one in arrivals}
         self._store([prompts[one] for one in arrivals if one.kind == FROM_DISK])
@@ -99,7 +102,10 @@ class Trial:
 
     def _store(self, prompts: list[list[int]]) -> None:
         for prompt in prompts:
-            self._node.add(prompt + tokens(1))
+            request = self._node.request(prompt + tokens(1), 1)
+            if self._side == WRITE_BACK:
+                request.kv_transfer_params = {"do_remote_decode": True}  # a prefill is written through
+            self._node.scheduler.add_request(request)
             self._node.drain()
 
     def serve(self) -> dict[str, Any]:

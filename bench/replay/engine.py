@@ -66,7 +66,7 @@ class Scaled:
     object_bytes = 8 * SCALED_CELL * BLOCK + 64
     """A block of full attention, with room for a checksum."""
     step_tokens = 8 * STEP_TOKENS
-    """Long steps make a replay faster, and change no hit."""
+    """Long steps make a replay faster. They change hits only with write-back, which must save further ahead."""
 
     @property
     def fields(self) -> dict[str, Any]:

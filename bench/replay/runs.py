@@ -21,8 +21,9 @@ from kvledger.sizing.fleet import Fleet
 from kvledger.sizing.format import Facts
 from kvledger.sizing.period import Period
 
-PLANNED, ENDLESS = CALCULATED = "plan, memory", "plan, endless store"
+PLANNED, PLANNED_BACK, ENDLESS = CALCULATED = "plan, memory", "plan, write-back", "plan, endless store"
 """The columns that `kvledger plan` calculates."""
+WRITE_BACK = "kvledger, write-back"
 NO_STORE = "no store"
 """The column of engines without a connector. One replay serves all sizes."""
 
@@ -81,6 +82,8 @@ def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
                 if tier in parts:
                     for commit in dict.fromkeys([options.against, None]):
                         yield Run(gib, f"{commit or KVLEDGER}, {tier}", replace(case, folder=tier == "folder"), commit)
+            if "write_back" in parts:
+                yield Run(gib, WRITE_BACK, replace(case, write_back=True))
             if "compression" in parts and not model.end_mib:  # no real states are at hand
                 yield Run(gib, "kvledger, compressed", replace(case, compression=True))
 
@@ -132,13 +135,15 @@ def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Op
     for gib in _sizes_gib(name, options):
         measured = {one.column: _computed(count, trace, options) for one, count in hits if one.gib in (0, gib)}
         hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.endless.hit_rate}
+        if WRITE_BACK in measured:
+            hit_rates[PLANNED_BACK] = fleet.outcome("memory", gib << 30, write_back=True).hit_rate
         curve.add(gib, measured | {column: 100 * (1 - rate) for column, rate in hit_rates.items()})
     return curve
 
 
 def _tables(curves: Sequence[Curve], trace: Trace, options: Options) -> list[str]:
     measured = dict.fromkeys(name for curve in curves for name in curve.series if name not in CALCULATED)
-    columns = [*measured, *CALCULATED]
+    columns = [*measured, *(name for name in CALCULATED if name in curves[0].series)]
     lines = [f"| model | store | {' | '.join(columns)} |", f"| --- |{' ---: |' * (1 + len(columns))}"]
     for curve in curves:
         for row, gib in enumerate(curve.x):

@@ -29,7 +29,7 @@ def start(engines, monkeypatch):
         spy = mock.Mock(wraps=events)
         adapters.append(adapter)
         spies.append(spy)
-        listen(adapter, Events(*(getattr(spy, name) for name in Events._fields)))
+        listen(adapter, Events(*(getattr(events, name) and getattr(spy, name) for name in Events._fields)))
 
     def make(**facts):
         engine = start_under_core(engines, **facts)

@@ -192,3 +192,13 @@ def test_no_more_are_remembered_than_allowed_and_the_oldest_are_told_as_removed(
     one.serve(PROMPT)
     one.serve(list(range(200, 220)))
     assert (len(one.believed()), one.router.removed) == (7, 3)
+
+
+def test_a_write_back_is_told_with_its_tokens_although_its_request_is_gone(watch):
+    watched = watch(write_policy="write_back")
+    watched.serve(PROMPT)
+    assert watched.believed() == set()
+    for first in range(10):
+        watched.serve([first, *PROMPT])
+        assert watched.believed() == watched.held()
+    assert watched.believed() >= set(watched.engine.requests["0"].block_hashes[:5])

@@ -125,12 +125,12 @@ def make_scheduler_side(
 
 
 def ordered_blocks(plan: GroupPlan, memory_bytes: float) -> int:
-    """A store of unknown size counts as large as the engine's cache."""
+    """A store of unknown size is taken to be small, because too many leases would shut saves out."""
     if (
         plan.slides or not plan.stored_bytes
     ):  # a hit needs the state at its end, so a prompt's beginning alone is useless
         return 0
-    return int(USABLE * memory_bytes / plan.stored_bytes) or plan.num_blocks
+    return int(USABLE * memory_bytes / plan.stored_bytes) or plan.num_blocks // 4
 
 
 def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:

@@ -683,7 +683,7 @@ class SchedulerSide(OldSchedulerCalls):
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._upkeep.close()
         if self.store_order is not None:
-            self.store_order.renewals.close(deadline - real_time())
+            self.store_order.close(deadline - real_time())
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

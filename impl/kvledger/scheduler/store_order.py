@@ -3,24 +3,22 @@
 The master evicts objects in the order in which their leases ended. A put gives a lease that ends at once, so a prompt's
 beginning would go first. `exists` gives a lease of 10 s, but takes the keys of one call in a random order. Therefore:
 
-- While a long prompt is saved, its stored blocks have leases. A full store then refuses the prompt's end.
-- Afterwards, one call for each *segment* renews the prompt from its end to its beginning.
+- After its save or its hit, one call for each *segment* renews the prompt from its end to its beginning. A segment is about
+  as large as one eviction. A shorter prompt is mostly evicted as a whole, and costs no call.
+- A prompt that could evict itself is *held*: its blocks have leases during its save. A full store then refuses its end.
 
-A segment is about as large as one eviction. A shorter prompt is mostly evicted as a whole, and costs no call.
+No call ends a lease. So if long prompts overrun the store within 10 s, they get none, and the newest prompts still find room.
 """
 
 import math
-from collections import OrderedDict
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvledger.clock import real_clock
 from kvledger.protocol import Emission, Job
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.renewals import Renewals, Segment
+from kvledger.scheduler.renewals import Recent, Renewals, Segment, Segments
 from kvledger.scheduler.request_state import Admission
-from kvledger.times import LEASE_S
 
 SEGMENTS = 32
 """Of the whole store."""
@@ -32,9 +30,10 @@ LEAST_SEGMENT_TOKENS = 256
 @dataclass(slots=True, eq=False)
 class _Prompt:
     blocks: int
-    segments: Sequence[Segment]
+    segments: Segments
+    is_held: bool
+    has_job: bool = False
     open_jobs: int = 0
-    is_held: bool = False
     is_offered: bool = False
     """Whether its admission has offered all its blocks, or has ended."""
 
@@ -47,13 +46,11 @@ class StoreOrder:
         self._clock = real_clock(context.clock)
         self._segment_blocks = max(store_blocks // SEGMENTS, context.plan.begun(LEAST_SEGMENT_TOKENS))
         self._room = store_blocks / self._segment_blocks
-        self.renewals = Renewals(context, lookups)
+        self.renewals = Renewals(context, lookups, most_leased=self._room / 2)
         self._prompts: dict[Admission, _Prompt | None] = {}
         """None for a prompt that gets no leases."""
         self._jobs: dict[int, _Prompt] = {}
-        # The times of the segments of the last 10 s, by their last names:
-        self._wanted: OrderedDict[bytes, float] = OrderedDict()
-        self._leased: OrderedDict[bytes, float] = OrderedDict()
+        self._used = Recent()
 
     def follow(self, admission: Admission, emission: Emission, limit: int) -> bool:
         """The admission has offered its blocks, of which it may store `limit`. Returns `Job.leases` for the emitted job."""
@@ -69,33 +66,31 @@ class StoreOrder:
         frontier, _ = self._context.ledger.progress(admission.request_id)
         prompt.is_offered = emission.through or frontier >= prompt.blocks
         self._end_if_done(prompt)
-        return emission.job is not None and emission.indices[0] < len(prompt.segments) * self._segment_blocks
+        return prompt.is_held
 
     def _begin(self, admission: Admission, limit: int) -> _Prompt | None:
         size, epoch = self._segment_blocks, self._context.ledger.epoch
         names = self._context.names.of(admission.request) or ()
         blocks = min(limit, len(names))
         ends = range(size, blocks + 1, size)[:MOST_SEGMENTS]
-        if not ends or not self._may_lease([names[end - 1] for end in ends]):
+        segments = tuple(Segment(epoch, names[end - 1], names[end - size : end]) for end in ends)
+        self._used.add(segments, self._clock())
+        if self._is_overrun(segments):
+            self.renewals.drop_waiting()
             return None
-        return _Prompt(blocks, [Segment(epoch, tuple(names[end - size : end])) for end in ends])
+        # Hits and other engines have leases, too. So only half of the rest is taken to be free.
+        is_held = len(segments) > (self._room - self.renewals.leased_beside(segments)) / 2
+        return _Prompt(blocks, segments, is_held) if segments else None
 
-    def _may_lease(self, ends: Sequence[bytes]) -> bool:
-        """No call ends a lease. If long prompts come faster than leases end, their leases would shut all saves out."""
-        now = self._clock()
-        wanted, leased = (_count_others(times, ends, now) for times in (self._wanted, self._leased))
-        would_evict_itself = leased + len(ends) > self._room
-        may_lease = wanted <= self._room * (1.5 if would_evict_itself else 0.5)
-        for times in (self._wanted, self._leased) if may_lease else (self._wanted,):
-            for end in ends:
-                times[end] = now
-                times.move_to_end(end)
-        return may_lease
+    def _is_overrun(self, segments: Segments) -> bool:
+        return self._used.count_beside(segments, self._clock()) > self._room
 
     def _add_job(self, prompt: _Prompt, job: Job, first: int) -> None:
-        if not prompt.is_held:
-            prompt.is_held = True
-            self.renewals.hold(prompt, prompt.segments, stored=math.ceil(first / self._segment_blocks))
+        if not prompt.has_job:
+            prompt.has_job = True
+            self.renewals.lease_now(prompt.segments[: math.ceil(first / self._segment_blocks)])
+            if prompt.is_held:
+                self.renewals.hold(prompt, prompt.segments)
         prompt.open_jobs += 1
         self._jobs[job.job_id] = prompt
 
@@ -111,11 +106,11 @@ class StoreOrder:
             self._end_if_done(prompt)
 
     def _end_if_done(self, prompt: _Prompt) -> None:
-        if prompt.is_offered and not prompt.open_jobs:
+        if prompt.is_offered and not prompt.open_jobs and (prompt.is_held or not self._is_overrun(prompt.segments)):
             self.renewals.finish(prompt, prompt.segments)
 
-
-def _count_others(times: OrderedDict[bytes, float], own: Sequence[bytes], now: float) -> int:
-    while times and next(iter(times.values())) <= now - LEASE_S:
-        times.popitem(last=False)
-    return len(times) - sum(end in times for end in own)
+    def close(self, timeout_s: float) -> None:
+        """An engine inside a program may end before it has heard of its last saves."""
+        for prompt in dict.fromkeys(self._jobs.values()):
+            self.renewals.finish(prompt, prompt.segments)
+        self.renewals.close(timeout_s)

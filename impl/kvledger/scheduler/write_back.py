@@ -32,10 +32,12 @@ JOBS_PER_CACHE = 64
 class _Demand(NamedTuple):
     """The free blocks that the known requests will take."""
 
+    surely: int
     soon: int
-    """Before a new pin would end."""
+    """Both are taken before a new pin would end. `soon` includes waiting requests, which may hit or keep waiting."""
     reserved: int
-    """vLLM admits a request only if its whole prompt fits."""
+    """No pin may take these. vLLM admits a waiting request only if all prompts fit."""
+    in_all: int
 
 
 class WriteBack:
@@ -54,7 +56,7 @@ class WriteBack:
         self.deferred = DeferredSaves(context.blocks, context.confirmed.marks)
         self.has_room = True
         """False if vLLM would reuse a freed block before a save could copy it. Running requests then save at once."""
-        self._demand = _Demand(0, 0)
+        self._demand = _Demand(0, 0, 0, 0)
         self._newly_allocated = 0
         self._largest_load = 0.0
         self._open: set[int] = set()
@@ -87,7 +89,9 @@ class WriteBack:
             return
         indices, new_names = [first + at for at in new], [names[at] for at in new]
         if admission.origin is None:
-            home = home_at(indices[0])
+            home = Home()
+            with self._context.faults.contained("placing a save"):
+                home = home_at(indices[0])
             # The store may not have the block before this one yet, so `beside` alone would scatter a conversation.
             if home.beside and (earlier := self.deferred.origin(table[indices[0] - 1])):
                 home = earlier.home
@@ -117,7 +121,8 @@ class WriteBack:
         # The first steps of a long prefill come as suddenly as a load.
         self._largest_load = max(faded(self._largest_load, allocated, self._cache), allocated + demand.soon)
         spare, pinned = self._spare(), self._pinned()
-        self.has_room = spare + pinned >= LEAST_SHARE * self._cache
+        left = self.queue.pool.get_num_free_blocks() + pinned - demand.in_all
+        self.has_room = left >= LEAST_SHARE * self._cache
         is_overtaken = allocated and len(self.queue.front) <= pinned
         if spare >= 0 and not is_overtaken:
             return []
@@ -139,8 +144,10 @@ class WriteBack:
             if request.request_id not in self._admissions:
                 waiting += request.num_tokens
         growth = len(self._admissions) * plan.order.width  # each running request may begin a block
-        tokens = prefills + waiting
-        return _Demand(plan.begun(min(tokens, during_pin)) + growth, plan.begun(tokens) + growth)
+        surely = plan.count(min(prefills, during_pin))
+        soon = plan.begun(min(prefills + waiting, during_pin)) + growth
+        in_all = plan.begun(prefills + waiting) + growth
+        return _Demand(surely, soon, in_all if waiting else soon, in_all)
 
     def _spare(self) -> int:
         return int(self.queue.pool.get_num_free_blocks()) - self._demand.reserved
@@ -150,10 +157,10 @@ class WriteBack:
 
     def emit(self, now: float) -> list[Job]:
         """The jobs for the blocks that have entered the margin, in vLLM's order of eviction."""
-        queue, soon = self.queue, self._demand.soon
+        queue, demand = self.queue, self._demand
         # A pin on these blocks would make vLLM evict younger blocks in their place.
-        queue.advance(soon - len(queue.front))
-        missing = soon + int(margin(self._largest_load, self._cache)) - len(queue.front)
+        queue.advance(demand.surely - len(queue.front))
+        missing = demand.soon + int(margin(self._largest_load, self._cache)) - len(queue.front)
         if missing <= 0:
             return []
         # Half of the spare blocks stay free for requests that have not arrived yet.

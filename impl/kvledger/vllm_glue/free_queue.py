@@ -51,6 +51,8 @@ class FreeQueue:
         if count <= 0:
             return []
         last = next((block for block in reversed(self.front.values()) if not block.ref_cnt), None)
+        if last is None and self.front:  # all are lent, and will return after the blocks without a hash
+            last = self._before_cached()
         after = self.pool.free_block_queue.iter_blocks_after(last)
         new = {block.block_id: block for block in islice(after, count)}
         self.front.update(new)
