@@ -33,6 +33,7 @@ class Layout:
     block_bytes: int = REAL_BLOCK_BYTES // SHRINK
     blocks_first: bool = False
     step_tokens = STEP_TOKENS
+    real_steps = True
 
     @property
     def fields(self) -> dict[str, Any]:
@@ -66,7 +67,9 @@ class Scaled:
     object_bytes = 8 * SCALED_CELL * BLOCK + 64
     """A block of full attention, with room for a checksum."""
     step_tokens = 8 * STEP_TOKENS
-    """Long steps make a replay faster. They change hits only with write-back, which must save further ahead."""
+    """Long steps make a replay faster. They change hits only with write-back, which must then save further ahead."""
+    real_steps: bool = False
+    """Steps of vLLM's usual length, with the same cache."""
 
     @property
     def fields(self) -> dict[str, Any]:
@@ -113,7 +116,7 @@ def shape_for(arrivals: Sequence[Arrival], layout: Layout | Scaled) -> compat.Sh
         block_size=BLOCK,
         max_model_len=max(blocks // 4, longest) * BLOCK,
         max_num_seqs=STEP_TOKENS,
-        max_num_batched_tokens=layout.step_tokens,
+        max_num_batched_tokens=STEP_TOKENS if layout.real_steps else layout.step_tokens,
         **layout.fields,
     )
 
