@@ -87,6 +87,13 @@ NOT_PUBLISHED = "No run of this benchmark is published.\n"
 REPLAYED_MODELS = ("llama", "kimi-k3")
 """A model with full attention, and a model with recurrent state."""
 REPLAY_COLUMNS = ("in-tree, memory", "kvledger, memory", "plan, endless store")
+WRITE_BACK_REPLAYS = (
+    ("agents, sticky", "sessions/replay", "llama"),
+    ("agents, random", "replay", "llama"),
+    ("chats, sticky", "chat_sessions/replay", "llama"),
+    ("chats, random", "chats/replay", "llama"),
+    ("agents, sticky", "sessions/replay", "kimi-k3"),
+)
 
 
 def published(kind: str, name: str, benchmark: str = "") -> dict[str, Any]:
@@ -117,6 +124,21 @@ def hit_rates_table(benchmark: str, no_store: str = "", routed: str = "") -> str
     return "\n".join(lines) + "\n"
 
 
+def write_back_table() -> str:
+    columns = ("in-tree, memory", "kvledger, memory", "kvledger, write-back", "plan, write-back")
+    lines = [
+        "| traffic, routing | model, memory of the store | in-tree | write-through | write-back | `plan` for write-back |",
+        "| --- | --- | ---: | ---: | ---: | ---: |",
+    ]
+    for traffic, benchmark, name in WRITE_BACK_REPLAYS:
+        curve = published("curves", name, benchmark)
+        model = curve["x_name"].partition(":")[0]
+        for row, gib in enumerate(curve["x"]):
+            cells = [f"{100 - curve['series'][column][row]:.1f} %" for column in columns]
+            lines.append(f"| {traffic} | {model}, {gib:,.0f} GiB | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
 def lead_over_in_tree(model: str) -> str:
     """kvledger's smallest and largest lead in points of the hit rate, over all sizes and both routings of coding agents."""
     curves = [published("curves", model, replay) for replay in ("replay", "sessions/replay")]
@@ -133,7 +155,8 @@ def gains() -> str:
     return (
         "- **More hits with hybrid models.** Against vLLM's in-tree Mooncake connector, the hit rate of "
         f"[replayed coding agents](docs/reference/comparison.md#hit-rate) changes by {lead_over_in_tree('kimi-k3')} "
-        f"with Kimi K3. Llama has only full attention, and gains nothing: {lead_over_in_tree('llama')}.\n"
+        f"with Kimi K3. Llama has only full attention, and gains nothing by default: {lead_over_in_tree('llama')}. "
+        "With sticky routing and a small store, [write-back](docs/guides/storage.md#write-back) helps such a model.\n"
         "- **Faster hits on a busy engine,** because a later prefill does not overtake them. "
         "On [a simulated GPU](docs/reference/comparison.md#the-first-token-of-a-hit), a hit's first token takes "
         f"{busy['kvledger']['typical']:,.0f} ms on average, and {busy['in-tree']['typical']:,.0f} ms with the in-tree connector. "
@@ -245,6 +268,7 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
         "sessions",
         functools.partial(hit_rates_table, "sessions/replay", "sessions/replay", " by session"),
     ),
+    ("reference/comparison.md", "write-back", write_back_table),
     ("reference/comparison.md", "chats", functools.partial(hit_rates_table, "chats/replay")),
     ("reference/comparison.md", "hits", hits_table),
     ("reference/comparison.md", "speed", speed_table),

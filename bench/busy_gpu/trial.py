@@ -14,7 +14,7 @@ from bench.busy_gpu.disk import Disk
 from bench.connectors import CONNECTORS
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING, RAW
 from bench.node.engine import Node, shape_of, tokens
-from bench.node.shrinking import shrink
+from bench.node.shrinking import shrink, slow_saves
 from bench.sides import LIMITED, NO_READS, OWN_CACHE, WRITE_BACK
 from harness.audit import store_client
 from kvledger.observe import savings
@@ -62,6 +62,8 @@ def _start(stack: ExitStack, case: Case, side: str) -> Node:
     if side == LIMITED:
         scheduler_config(case).max_num_inflight_kv_loads = case.most_loads
     shrink(stack, case.model.shrink, PADDING if case.disk else 1.0)
+    if WRITE_BACK in case.sides:
+        slow_saves(stack, case.model.shrink)
     settings: dict[str, Any] = {"load_threads": LOAD_THREADS}
     if side == WRITE_BACK:
         settings["write_policy"] = "write_back"

@@ -47,3 +47,15 @@ def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
         if hasattr(module, "beside_gpu"):
             stack.enter_context(mock.patch.object(module, "beside_gpu", smaller))
     stack.enter_context(mock.patch.object(CacheLayout, "scatter", slower))
+
+
+def slow_saves(stack: ExitStack, factor: int) -> None:
+    """A save's copy out of the KV cache takes as long as a load's copy into it."""
+    staged = sys.modules["kvledger.worker.transfer.save.staged"]  # older commits lack this module
+    fill_rows = staged.fill_rows
+
+    def slower(group: Any, block_ids: Sequence[int], *rest: Any) -> None:
+        time.sleep(len(block_ids) * group.layout.object_bytes * factor * BYTE_S)
+        fill_rows(group, block_ids, *rest)
+
+    stack.enter_context(mock.patch.object(staged, "fill_rows", slower))

@@ -52,8 +52,9 @@ def replay(
     case: Case, arrivals: Sequence[Arrival], targets: Sequence[str], show: Callable[[int], None] = lambda _: None
 ) -> Tally:
     """`targets` has the number of each request's engine. `show` hears how many requests are done."""
+    writes_back = case.write_back and not MODELS[case.model].end_mib
     layout = Scaled(
-        MODELS[case.model], real_kv=case.compression, equal_groups=case.side == IN_TREE, real_steps=case.write_back
+        MODELS[case.model], real_kv=case.compression, equal_groups=case.side == IN_TREE, real_steps=writes_back
     )
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")

@@ -165,7 +165,8 @@ class Settings:
     write_policy: Literal["write_through", "write_back"] = _setting(
         "write_through",
         config_values.choice("write_through", "write_back"),
-        "When a block is saved: as soon as it is computed, or shortly before vLLM evicts it. Choose `write_back` if routing "
+        "When a block is saved: as soon as it is computed, or shortly before vLLM evicts it. Choose "
+        "[`write_back`](docs/guides/storage.md#write-back) if routing "
         "is sticky, and the store is at most about twice as large as all GPUs' KV caches.",
     )
     cache_prefix: str = _setting(
