@@ -1,5 +1,6 @@
 """The hit rate of engines with their own caches and one store."""
 
+import functools
 import math
 from array import array
 from collections import defaultdict
@@ -11,12 +12,19 @@ from kvledger.sizing.format import Facts
 from kvledger.sizing.overlaps import Overlaps, find_overlaps
 from kvledger.sizing.period import Period, Rate
 from kvledger.sizing.traffic import Traffic
+from kvledger.sizing.write_back import Engines, WriteBackStore
 
 USABLE = {"memory": 0.85, "disk": 0.96}
 """The share of a tier that holds whole prompts. The master evicts 3 % when the memory is 86.5 % full."""
 COMPRESSION_GAIN = 1.45
 """With `compression`, a store holds so many times as much bf16 KV (`./dev bench compression`)."""
 DAY_S = 86_400
+
+Play = Callable[[Cache | WriteBackStore], None]
+
+
+def play_in_python(cache: Cache | WriteBackStore) -> None:
+    cache.play()
 
 
 class Outcome(NamedTuple):
@@ -45,7 +53,7 @@ class Fleet:
         targets: Sequence[str],
         facts_of: Callable[[str], Facts],
         period: Period,
-        play: Callable[[Cache], None] = Cache.play,
+        play: Play = play_in_python,
         advance: Callable[[float], None] = lambda _: None,
     ) -> None:
         self._period = period
@@ -56,6 +64,7 @@ class Fleet:
         self._advance = advance
         self._own_hits = array("q", [0]) * traffic.count
         self._own_hit_tokens = 0
+        self._caches = Engines(traffic.count)
         self._play_own_caches(targets, facts_of)
         self.own_hit_rate = self._own_hit_tokens / max(1, self.tokens)
 
@@ -63,24 +72,41 @@ class Fleet:
         token_sizes = array("d", [one.token_bytes for one in facts])
         state_sizes = array("d", [one.state_bytes for one in facts])
         self._loads = Loads(traffic.overlaps, token_sizes, state_sizes)
+        self.can_write_back = any(self._caches.cache_tokens) and not any(state_sizes)
+        """Models with states or windows, and engines without a cache, write through under either policy."""
         endless = self._store(math.inf)
         self.all_bytes = endless.written[-1]
         """What a store holds in the end, if it never evicts."""
         self.endless = self._outcome("memory", endless, fills=False)
-        memory_bytes = facts_of("").memory_bytes
-        self._memory = self._store(USABLE["memory"] * memory_bytes) if memory_bytes else None
-        self._outcomes: dict[tuple[str, float], Outcome] = {}
+        self._memory_room = USABLE["memory"] * facts_of("").memory_bytes
+        self._outcomes: dict[tuple[str, float, bool], Outcome] = {}
 
-    def outcome(self, tier: str, size: float) -> Outcome:
+    def outcome(self, tier: str, size: float, *, write_back: bool = False) -> Outcome:
         """With a "memory" or a "disk" of so many bytes. A disk reads only what the store's present memory lacks."""
         room = USABLE[tier] * size
         fills = room < self.all_bytes
         if not fills:
             room = math.inf
-        if (tier, room) not in self._outcomes:
-            store = self._store(room, self._memory if tier == "disk" else None)
-            self._outcomes[tier, room] = self._outcome(tier, store, fills=fills)
-        return self._outcomes[tier, room]
+        write_back = write_back and self.can_write_back
+        key = tier, room, write_back
+        if key not in self._outcomes:
+            has_memory_above = tier == "disk" and self._memory_room > 0
+            store: Cache | WriteBackStore
+            if write_back:
+                store = self._write_back_store(room, self._write_back_memory if has_memory_above else None)
+                fills = room < store.written[-1]
+            else:
+                store = self._store(room, self._memory if has_memory_above else None)
+            self._outcomes[key] = self._outcome(tier, store, fills=fills)
+        return self._outcomes[key]
+
+    @functools.cached_property
+    def _memory(self) -> Cache:
+        return self._store(self._memory_room)
+
+    @functools.cached_property
+    def _write_back_memory(self) -> WriteBackStore:
+        return self._write_back_store(self._memory_room)
 
     def _play_own_caches(self, targets: Sequence[str], facts_of: Callable[[str], Facts]) -> None:
         by_engine: defaultdict[str, list[int]] = defaultdict(list)
@@ -107,6 +133,8 @@ class Fleet:
         state_sizes = array("d", [facts.cache_per_state]) * len(numbers)
         cache = Cache(Loads(overlaps, token_sizes, state_sizes), facts.cache_size)
         self._play(cache)
+        if facts.cache_per_token and not facts.cache_per_state:
+            self._caches.add(facts.cache_size / facts.cache_per_token, numbers, overlaps)
         for number, hit, block_tokens in zip(numbers, cache.hits, overlaps.block_tokens, strict=True):
             self._own_hits[number] = hit
             if number >= self._period.first:
@@ -117,7 +145,12 @@ class Fleet:
         self._play(store)
         return store
 
-    def _outcome(self, tier: str, store: Cache, *, fills: bool) -> Outcome:
+    def _write_back_store(self, room: float, above: WriteBackStore | None = None) -> WriteBackStore:
+        store = WriteBackStore(self._loads, room, self._own_hits, self._caches, self._traffic.paths, above)
+        self._play(store)
+        return store
+
+    def _outcome(self, tier: str, store: Cache | WriteBackStore, *, fills: bool) -> Outcome:
         period = self._period
         hit_tokens = period.total(store.hit_tokens)
         nothing = period.per_second(0)

@@ -1,43 +1,49 @@
-"""Compiles the methods of `Cache` with numba, which vLLM needs too.
+"""Compiles the methods of `Cache` and `WriteBackStore` with numba, which vLLM needs too.
 
-A table plays the trace about thirty times, which takes Python several minutes for a million requests.
+A table plays the trace about thirty times for each write policy, which takes Python several minutes for a million requests.
 """
 
 import functools
 import inspect
-from collections.abc import Callable
 
 from kvledger.ageing import goes_first
+from kvledger.margin import faded, margin
 from kvledger.sizing.cache import Cache
+from kvledger.sizing.fleet import Play
+from kvledger.sizing.write_back import WriteBackStore
 
 WORTH_FROM_REQUESTS = 40_000
 """Python plays a shorter trace within the seconds that compiling takes."""
 
 
 @functools.cache
-def compiled_play() -> Callable[[Cache], None]:
-    """Returns a faster `Cache.play`. Raises ImportError without numba, and OSError if the host forbids compiled code."""
+def compiled_play() -> Play:
+    """Returns a faster `play_in_python`. Raises ImportError without numba, and OSError if the host forbids compiled code."""
     import numba  # type: ignore[import-untyped]
     from numba.experimental import jitclass  # type: ignore[import-untyped]
     from numba.extending import register_jitable  # type: ignore[import-untyped]
 
-    register_jitable(goes_first)
-    methods: dict[str, object] = dict(inspect.getmembers(Cache, inspect.isfunction))
-    methods["__init__"] = lambda _: None
+    for rule in (goes_first, faded, margin):
+        register_jitable(rule)
 
     @functools.cache
-    def class_with(*fields: tuple[str, object]) -> type:
-        compiled: type = jitclass(type("CompiledCache", (), methods), fields)
+    def class_with(original: type, *fields: tuple[str, object]) -> type:
+        methods: dict[str, object] = dict(inspect.getmembers(original, inspect.isfunction))
+        methods["__init__"] = lambda _: None
+        compiled: type = jitclass(type(f"Compiled{original.__name__}", (), methods), fields)
         return compiled
 
-    def play(cache: Cache) -> None:
+    def typed(numbers: list[int]) -> object:
+        copy = numba.typed.List.empty_list(numba.int64)
+        for number in numbers:
+            copy.append(number)
+        return copy
+
+    def play(cache: Cache | WriteBackStore) -> None:
         """The compiled object shares the cache's arrays, so the results arrive in the cache."""
-        fields = {
-            name: numba.typed.List.empty_list(numba.int64) if isinstance(value, list) else value
-            for name, value in vars(cache).items()
-        }
+        fields = {name: typed(value) if isinstance(value, list) else value for name, value in vars(cache).items()}
         types = [(name, numba.typeof(value)) for name, value in fields.items()]
-        compiled = class_with(*types)()
+        compiled = class_with(type(cache), *types)()
         for name, value in fields.items():
             setattr(compiled, name, value)
         compiled.play()

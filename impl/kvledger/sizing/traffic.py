@@ -1,11 +1,13 @@
 """What the calculation keeps of a trace in memory. The ids stay in the trace's file."""
 
+import functools
 import sys
 from array import array
 from collections.abc import Callable
 
 from kvledger.sizing.overlaps import PROGRESS_EVERY, find_overlaps
 from kvledger.sizing.trace import Progress, Request
+from kvledger.sizing.write_back import find_paths
 
 
 class Traffic:
@@ -27,3 +29,7 @@ class Traffic:
             self.engines.append(sys.intern(request.engine))
             self.sessions.append(sys.intern(request.session))
         self.overlaps = find_overlaps(count, request_at, lambda done: progress("comparing prompts", done / count))
+
+    @functools.cached_property
+    def paths(self) -> "array[int]":
+        return find_paths(self.overlaps)

@@ -6,6 +6,7 @@ import pytest
 
 from kvledger.sizing.machine_code import compiled_play
 from tests.support.commands import kvledger
+from tests.unit.sizing import test_write_back
 from tests.unit.sizing.test_cache import calculated, chats
 
 
@@ -28,3 +29,8 @@ def test_a_long_record_has_the_hits_of_each_of_its_sessions(tmp_path):
             print(json.dumps(line | {"engine": f"e{session % 8}"}), file=file)
     result = kvledger("plan", str(tmp_path), "--token-size", "1", "--engine-cache", "1536", "--json")
     assert json.loads(result.stdout)["hit_rate_without_store"] == (1 + 2 + 3) / (1 + 2 + 3 + 4)
+
+
+def test_compiled_code_writes_back_what_single_blocks_give():
+    for case in map(test_write_back.drawn, range(20)):
+        assert test_write_back.calculated(*case, play=compiled_play()) == test_write_back.simulated(*case)

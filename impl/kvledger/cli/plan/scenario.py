@@ -1,7 +1,7 @@
 """Joins a trace with the options of `kvledger plan`: the sizes, the engines, and the time that counts."""
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -9,8 +9,7 @@ from msgspec.structs import replace
 from kvledger.cli import units
 from kvledger.cli.common import error_console, fail
 from kvledger.sizing import machine_code
-from kvledger.sizing.cache import Cache
-from kvledger.sizing.fleet import Fleet
+from kvledger.sizing.fleet import Fleet, Play, play_in_python
 from kvledger.sizing.format import Facts
 from kvledger.sizing.models import ModelSizes
 from kvledger.sizing.period import Period
@@ -100,14 +99,14 @@ class Scenario:
         )
 
 
-def _fastest_play(requests: int) -> Callable[[Cache], None]:
+def _fastest_play(requests: int) -> Play:
     if requests < machine_code.WORTH_FROM_REQUESTS:
-        return Cache.play
+        return play_in_python
     try:
         play = machine_code.compiled_play()
     except (ImportError, OSError) as error:
         error_console.print(f"warning: {requests:,} requests are slow without numba ({error}); run `pip install numba`")
-        return Cache.play
+        return play_in_python
     error_console.print("compiling the calculation, which takes about ten seconds")
     return play
 
