@@ -93,7 +93,7 @@ class Fleet:
             has_memory_above = tier == "disk" and self._memory_room > 0
             store: Cache | WriteBackStore
             if write_back:
-                store = self._write_back_store(room, self._write_back_memory if has_memory_above else None)
+                store = self._write_back_store(room, self._write_back_memory_hits if has_memory_above else None)
                 fills = room < store.written[-1]
             else:
                 store = self._store(room, self._memory if has_memory_above else None)
@@ -105,8 +105,8 @@ class Fleet:
         return self._store(self._memory_room)
 
     @functools.cached_property
-    def _write_back_memory(self) -> WriteBackStore:
-        return self._write_back_store(self._memory_room)
+    def _write_back_memory_hits(self) -> "array[int]":
+        return self._write_back_store(self._memory_room).hits
 
     def _play_own_caches(self, targets: Sequence[str], facts_of: Callable[[str], Facts]) -> None:
         by_engine: defaultdict[str, list[int]] = defaultdict(list)
@@ -145,8 +145,8 @@ class Fleet:
         self._play(store)
         return store
 
-    def _write_back_store(self, room: float, above: WriteBackStore | None = None) -> WriteBackStore:
-        store = WriteBackStore(self._loads, room, self._own_hits, self._caches, self._traffic.paths, above)
+    def _write_back_store(self, room: float, hits_above: "array[int] | None" = None) -> WriteBackStore:
+        store = WriteBackStore(self._loads, room, self._own_hits, self._caches, self._traffic.paths, hits_above)
         self._play(store)
         return store
 

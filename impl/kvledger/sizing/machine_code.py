@@ -33,15 +33,12 @@ def compiled_play() -> Play:
         compiled: type = jitclass(type(f"Compiled{original.__name__}", (), methods), fields)
         return compiled
 
-    def typed(numbers: list[int]) -> object:
-        copy = numba.typed.List.empty_list(numba.int64)
-        for number in numbers:
-            copy.append(number)
-        return copy
-
     def play(cache: Cache | WriteBackStore) -> None:
         """The compiled object shares the cache's arrays, so the results arrive in the cache."""
-        fields = {name: typed(value) if isinstance(value, list) else value for name, value in vars(cache).items()}
+        fields = {
+            name: numba.typed.List.empty_list(numba.int64) if isinstance(value, list) else value
+            for name, value in vars(cache).items()
+        }
         types = [(name, numba.typeof(value)) for name, value in fields.items()]
         compiled = class_with(type(cache), *types)()
         for name, value in fields.items():

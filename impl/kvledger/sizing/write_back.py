@@ -4,12 +4,13 @@ An engine's *dirty* blocks are those that it has used since they were last in it
 than the engine's cache by the margin, and the store gets what this cache evicts. So the store may have any parts of a prompt,
 whereas a `Cache` always has a prefix. The store keeps these parts as *extents*: adjacent blocks that were last used together.
 
-`machine_code.py` compiles the methods of `WriteBackStore` for a long trace. So they use only numbers, arrays and lists.
+`machine_code.py` compiles the methods of `WriteBackStore` for a long trace. So they use only numbers and arrays.
 """
 
 from __future__ import annotations
 
 import math
+import mmap
 from array import array
 from collections.abc import Sequence
 from itertools import pairwise
@@ -67,8 +68,13 @@ def find_paths(overlaps: Overlaps) -> array[int]:
     return paths
 
 
+def _zeros(count: int) -> memoryview:
+    """Takes memory only where it is written. Compiled code cannot grow an array, and its lists are several times slower."""
+    return memoryview(mmap.mmap(-1, 4 * count, mmap.MAP_PRIVATE)).cast("i")
+
+
 class WriteBackStore:
-    """For models with only full attention. `own_hits`, `above` and the results are as in `Cache`."""
+    """For models with only full attention. `hits_above` are those of a faster tier. The results are as in `Cache`."""
 
     def __init__(
         self,
@@ -77,7 +83,7 @@ class WriteBackStore:
         own_hits: array[int],
         engines: Engines,
         paths: array[int],
-        above: WriteBackStore | None = None,
+        hits_above: array[int] | None = None,
     ) -> None:
         overlaps = loads.overlaps
         requests = len(own_hits)
@@ -96,7 +102,7 @@ class WriteBackStore:
         self._made_by = overlaps.made_by
         self._paths = paths
         self._own_hits = own_hits
-        self._hits_above: array[int] = above.hits if above else own_hits
+        self._hits_above = hits_above or own_hits
         self._cache_tokens = engines.cache_tokens
         self._engine = engines.engine
         self._next_request = engines.next_request
@@ -119,11 +125,15 @@ class WriteBackStore:
         self._lowest = array("i", [NO_EXTENT]) * len(paths)
         self._oldest = NO_EXTENT
         self._newest = NO_EXTENT
-        self._path = [ROOT]
-        self._first = [0]
-        self._end = [0]
-        self._higher = [NO_EXTENT]
-        self._newer = [NO_EXTENT]
+        self._extents = 0
+        # Each request causes at most three uses: its load, a save of some owner's end, and the save of its own rest.
+        # A use splits at most one extent, and adds one on each of at most log2(places) + 1 paths.
+        most = 1 + 3 * requests * (1 + len(paths).bit_length())
+        self._path = _zeros(most)
+        self._first = _zeros(most)
+        self._end = _zeros(most)
+        self._higher = _zeros(most)
+        self._newer = _zeros(most)
 
     def play(self) -> None:
         for number in range(len(self.hits)):
@@ -232,12 +242,13 @@ class WriteBackStore:
         return lacked
 
     def _insert(self, path: int, first: int, end: int, lower: int, higher: int, older: int) -> int:
-        extent = len(self._path)
-        self._path.append(path)
-        self._first.append(first)
-        self._end.append(end)
-        self._higher.append(higher)
-        self._newer.append(self._newer[older])
+        self._extents += 1
+        extent = self._extents
+        self._path[extent] = path
+        self._first[extent] = first
+        self._end[extent] = end
+        self._higher[extent] = higher
+        self._newer[extent] = self._newer[older]
         self._newer[older] = extent
         if older == self._newest:
             self._newest = extent
