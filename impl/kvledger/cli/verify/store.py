@@ -38,6 +38,7 @@ _FOR_THE_CHECK: dict[str, Any] = {
     "enable_lookup": True,
     "decline_slow_loads": False,
     "min_load_tokens": 0,
+    "write_policy": "write_through",
     "fixed_weights": True,  # the check's calls to the ranks would look like new weights
 }
 _TEMPORARY_STORE: dict[str, Any] = {
@@ -64,6 +65,8 @@ def config_for_check(
         ConfigError: a setting cannot be used.
     """
     settings, own = settings_in(config, environ), ours(config)
+    if settings.write_policy == "write_back":
+        say("the check uses write_policy = 'write_through', because it loads each prompt right after computing it")
     prefix = PREFIX + secrets.token_hex(8)
     disk = settings.folder()
     if disk is not None and disk.is_read_only():

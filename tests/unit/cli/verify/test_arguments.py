@@ -33,6 +33,16 @@ def settings_of_check(environ, folder, config=None, *, private=False):
     return settings_in(config_for_check(config or {"kv_connector": NAME}, environ, folder, private=private), environ)
 
 
+@pytest.mark.parametrize(
+    ("environ", "extra"),
+    [({}, {}), ({"KVLEDGER_WRITE_POLICY": "write_back"}, {}), ({}, {"write_policy": "write_back"})],
+)
+def test_the_check_writes_through_and_says_so_if_that_is_a_change(tmp_path, capsys, environ, extra):
+    settings = settings_of_check(environ, tmp_path, {"kv_connector": NAME, "kv_connector_extra_config": extra})
+    assert settings.write_policy == "write_through"
+    assert ("write_through" in capsys.readouterr().err) == bool(environ or extra)
+
+
 def test_a_master_and_its_transport_are_used_under_a_new_prefix(tmp_path):
     first, second = (settings_of_check(PRODUCTION, tmp_path) for _ in range(2))
     assert (first.master_server_address, first.protocol, first.compression) == ("alpha:50051", "rdma", "zstd")
