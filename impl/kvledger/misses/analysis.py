@@ -76,7 +76,15 @@ class Analysis:
         if begin // block == prefix.end // block and not prefix.is_whole_prompt:  # a fork within a block
             yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin)
         else:
-            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix.end)
+            detail = self._eviction_detail(request, owner)
+            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix.end, detail)
+
+    def _eviction_detail(self, request: Request, owner: Request) -> str:
+        """With write-back, no record tells whether the store ever had a block."""
+        facts = self._trace.facts.get(owner.engine)
+        if facts is None or not facts.writes_back:
+            return ""
+        return "or_not_written_back" if owner.engine == request.engine else "or_in_other_engine"
 
     def _changed(self, request: Request, prefill: Prefill, prefix: Prefix, text: KnownText) -> Iterator[Part]:
         """Known text follows a change if it comes from another version of this prompt. A file that is read twice does not."""
@@ -136,7 +144,9 @@ class Analysis:
                 return
 
 
-def _not_in_store(admitted_at_ms: float, owner: Request, earlier: Prefill, begin: int, end: int) -> Iterator[Part]:
+def _not_in_store(
+    admitted_at_ms: float, owner: Request, earlier: Prefill, begin: int, end: int, eviction_detail: str
+) -> Iterator[Part]:
     """The store lacks these tokens of an earlier request."""
     saved_end = max(begin, min(end, earlier.saved))
     if saved_end < min(end, begin + earlier.fine_tokens):  # the last tokens before the limit have filled no block
@@ -144,11 +154,12 @@ def _not_in_store(admitted_at_ms: float, owner: Request, earlier: Prefill, begin
     yield Part(Cause.NEVER_STORED, "answer" if earlier.saved >= owner.tokens else "forbidden", end - saved_end)
     idle_ms = admitted_at_ms - owner.at_ms - earlier.ended_ms
     evicted_end = saved_end
-    if idle_ms < 0 and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
+    may_wait_for_save = eviction_detail != "or_in_other_engine"  # otherwise a later request would miss, too
+    if may_wait_for_save and idle_ms < 0 and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
         was_admitted_first = owner.at_ms + earlier.admitted_ms <= admitted_at_ms
         evicted_end = max(begin, min(saved_end, earlier.hit)) if was_admitted_first else begin
     yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end)
-    yield Part(Cause.EVICTED, "", evicted_end - begin, idle_s=max(0, idle_ms) / 1000)
+    yield Part(Cause.EVICTED, eviction_detail, evicted_end - begin, idle_s=max(0, idle_ms) / 1000)
 
 
 def _computed_at_ms(request: Request, prefill: Prefill) -> float:

@@ -43,6 +43,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     memory_bytes: Amount = 0
     disk_bytes: Amount = 0
     compressed: bool = False
+    writes_back: bool = False
+    """Whether `write_policy: write_back` is in effect."""
 
 
 class Prefill(Struct, omit_defaults=True, gc=False):

@@ -50,6 +50,31 @@ def test_the_text_ends_with_the_largest_avoidable_cause_and_its_remedy(fleets):
     )
 
 
+@pytest.mark.parametrize(
+    ("writes_back", "requests_between", "seconds", "detail"),
+    [
+        (False, 0, 1, ""),
+        (True, 0, 1, "or_in_other_engine"),
+        (True, 0, 99, "or_in_other_engine"),
+        (True, 1, 1, "or_not_written_back"),
+    ],
+)
+def test_a_miss_after_write_back_is_not_blamed_on_the_size_alone(
+    fleets, tmp_path, writes_back, requests_between, seconds, detail
+):
+    """The two engines take turns. Only the policy of the engine that had the prompt matters."""
+    fleet = fleets(store_tokens=0)
+    prompt = fleet.text(3000)
+    for text in (prompt, *[fleet.text(100)] * requests_between, prompt):
+        fleet.serve(text, seconds=seconds)
+    fleet.close()
+    lines = lines_of(fleet)
+    lines[0]["facts"] = {"writes_back": True} if writes_back else {"token_bytes": 1}
+    verdict = json.loads(kvledger("explain", write(tmp_path / "saved", lines), "--json").stdout)["verdict"]
+    assert (verdict["cause"], verdict["detail"]) == ("evicted", detail)
+    assert ("write_policy: write_through" in verdict["remedy"]) == writes_back
+
+
 def test_further_tenants_share_a_row(fleets, monkeypatch):
     monkeypatch.setattr(records, "MOST_TENANTS", 1)
     first, others = two_tenants(fleets()).explain("--by-tenant")["tenants"]

@@ -31,6 +31,18 @@ _WORDS = {
         "Give the store more memory or a disk tier; `kvledger plan` shows what each size gains. "
         "If the store is not full, look for failed saves with `kvledger watch`.",
     ),
+    (Cause.EVICTED, "or_in_other_engine"): Words(
+        "only in another engine, or evicted",
+        "repeats prompts that another engine had not written back, or that the store no longer had",
+        "With write-back, a request misses what only another engine has, or had before a restart. "
+        "Keep each conversation on one engine, or set write_policy: write_through; `kvledger plan` compares policies and sizes.",
+    ),
+    (Cause.EVICTED, "or_not_written_back"): Words(
+        "evicted, or not written back in time",
+        "repeats prompts that the store no longer had, or that vLLM had evicted before their write-back",
+        "If the store is full, give it more memory or a disk tier. Otherwise set write_policy: write_through. "
+        "`kvledger plan` compares policies and sizes.",
+    ),
     (Cause.CHANGED, ""): Words(
         "behind a change",
         "follows changes at many positions of otherwise equal prompts",

@@ -30,6 +30,7 @@ class EngineFacts:
         self._read_space = read_space
         self._disks = disks
         self._is_compressed = context.settings.compression != "off"
+        self._writes_back = context.writes_back
         self._block_bytes: dict[int, int] = {}  # by cache group
 
     def measure(self, turn: Turn, epoch: str) -> Facts | None:
@@ -40,7 +41,7 @@ class EngineFacts:
             piece = Piece(group, end if group.slides else plan.floor(end) or end)
             if size := self._stored_bytes(turn.name_of(piece), epoch):
                 self._block_bytes[group.index] = size
-        return self._facts() if len(self._block_bytes) == len(plan.groups) else None
+        return self.known() if len(self._block_bytes) == len(plan.groups) else None
 
     def _stored_bytes(self, name: bytes, epoch: str) -> int:
         """Of all shards together; 0 if one is missing."""
@@ -57,8 +58,10 @@ class EngineFacts:
                     ]
         return sum(sizes) if all(sizes) else 0
 
-    def _facts(self) -> Facts:
+    def known(self) -> Facts:
+        """The sizes of a token and of a state are 0 until `measure` has succeeded."""
         plan = self._plan
+        block_bytes = Counter(self._block_bytes if len(self._block_bytes) == len(plan.groups) else {})
         full = [group for group in plan.groups if not group.slides]
         # A prompt of this length has whole windows, and half of a chunk.
         length = plan.floor(plan.looks_back * 3 // 2) + plan.order.tokens
@@ -70,12 +73,13 @@ class EngineFacts:
                 if usage := tier.figures():
                     capacities[tier.name] = usage.limit_bytes
         return Facts(
-            token_bytes=sum(self._block_bytes[group.index] / group.block_size for group in full),
-            state_bytes=sum(self._block_bytes[group] * count for group, count in state_blocks.items()),
+            token_bytes=sum(block_bytes[group.index] / group.block_size for group in full),
+            state_bytes=sum(block_bytes[group] * count for group, count in state_blocks.items()),
             cache_size=self._cache_size,
             cache_per_token=sum(1 / group.block_size for group in full),
             cache_per_state=state_blocks.total(),
             memory_bytes=capacities.get("memory", 0),
             disk_bytes=capacities.get("disk", 0),
             compressed=self._is_compressed,
+            writes_back=self._writes_back,
         )

@@ -76,6 +76,9 @@ class RequestRecord:
         self._waiting: deque[_Finished] = deque()
         self._examples: deque[tuple[Turn, str]] = deque(maxlen=EXAMPLES)
         """Recent turns whose objects can be measured, with their epochs."""
+        self._writes_back = context.writes_back
+        self._old_examples: dict[int, tuple[Turn, str]] = {}
+        self._writes = 0
         self._facts: Facts | None = None
         self._measure_at = 0.0
         self._closed = threading.Event()
@@ -136,11 +139,20 @@ class RequestRecord:
             self._faults.record("record not written", meaning, count=len(lines))
 
     def _has_measured(self) -> bool:
-        for example in list(self._examples) if real_time() >= self._measure_at else ():
+        examples = list(self._examples)
+        if self._writes_back and examples:
+            # The store gets a block long after its request. Each slot keeps an example twice as long as the previous slot.
+            self._writes += 1
+            self._old_examples[self._writes & -self._writes] = examples.pop()
+            examples += self._old_examples.values()
+        for example in examples if real_time() >= self._measure_at else ():
             if (facts := self._engine_facts.measure(*example)) is not None:
                 self._facts = facts
                 self._measure_at = real_time() + FACTS_EVERY_S
                 return True
+        if self._writes_back and self._facts is None:  # the readers need the policy before anything is stored
+            self._facts = self._engine_facts.known()
+            return True
         return False
 
     def _lines(self, finished: Sequence[_Finished], epoch: str) -> Iterator[Line]:

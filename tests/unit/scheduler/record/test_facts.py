@@ -71,6 +71,12 @@ def test_nothing_is_known_while_an_object_is_missing(tier, lacking):
     assert measure(**{tier: stored}) is None
 
 
+def test_the_policy_and_the_capacities_are_known_before_anything_is_stored():
+    context = make_context(settings=Settings(write_policy="write_back"), plan=plans.make_plan(plans.full()))
+    facts = EngineFacts(context, None, lambda: Space({}, {"memory": 500}, 0), []).known()
+    assert facts == Facts(cache_size=9, cache_per_token=1 / 4, memory_bytes=500, writes_back=True)
+
+
 def test_a_folder_that_fails_costs_only_its_own_figures():
     assert [measure(memory, objects(), error=OSError) for memory in (objects(), {})] == [Facts(**SIZES), None]
 

@@ -26,8 +26,10 @@ HASHES = [hashlib.sha256(bytes([number])).digest() for number in range(256)]
 class Recorder:
     """The thread writes only at the close. Before that, the test calls `write`."""
 
-    def __init__(self, directory, plan, decoded):
+    def __init__(self, directory, plan, decoded, writes_back):
         context, key = make_context(plan=plan), secrets.token_bytes()
+        context.writes_back = writes_back
+        self.known = lambda: Facts(writes_back=True)
         self.directory, self.faults = directory, context.faults
         self.measure = mock.Mock(return_value=None)
         turns = SimpleNamespace(decoded=decoded, of=lambda state, _: state.request.num_prompt_tokens or None)
@@ -57,8 +59,8 @@ def recorder(tmp_path, monkeypatch):
     monkeypatch.setattr(requests, "WRITE_EVERY_S", 2 * HANG_S)
     with contextlib.ExitStack() as exits:
 
-        def make(plan=None, *, decoded=False):
-            made = Recorder(tmp_path / "records", plan or plans.make_plan(), decoded)
+        def make(plan=None, *, decoded=False, writes_back=False):
+            made = Recorder(tmp_path / "records", plan or plans.make_plan(), decoded, writes_back)
             exits.callback(made.end)
             return made
 
@@ -164,6 +166,17 @@ def test_facts_are_measured_once_a_minute_but_each_file_begins_with_them(recorde
         made.add(prompt)
         made.write()
     assert [line.facts for line in made.lines()] == [None, facts, None, None, facts, later]
+
+
+def test_write_back_is_recorded_at_once_and_the_sizes_when_an_old_request_is_stored(recorder):
+    """The store has a prompt only from 50 to 60 requests later."""
+    made, measured = recorder(writes_back=True), Facts(token_bytes=5, writes_back=True)
+    for latest in range(1, 100):
+        made.measure.side_effect = lambda prompt, _, latest=latest: measured if 50 <= latest - prompt <= 60 else None
+        made.add(latest)
+        made.write()
+    first, *later = (line.facts for line in made.lines())
+    assert (first, set(later)) == (Facts(writes_back=True), {None, measured})
 
 
 def test_a_burst_pushes_out_only_half_of_the_examples(recorder):
