@@ -97,6 +97,57 @@ def test_each_tier_has_its_row_its_reads_and_its_gain(plan):
     assert "disk of 50 bytes hits 90.9%. It adds 63.6 points, or 7 tokens a second." in plan(prompts, *arguments)
 
 
+CYCLE = [[number % 13] for number in range(26)]
+"""Neither a cache nor a store of 10 blocks holds these prompts, but both together do."""
+
+
+def test_write_back_is_shown_and_recommended_if_it_gains(plan, tmp_path):
+    arguments = ("--engine-cache", "10", "--sizes", "3,10,20")
+    rows = plan(CYCLE, "--json", *arguments)["sizes"]
+    for tier in ("memory", "disk"):
+        rates = [(row[f"{tier}_hit_rate"], row[f"{tier}_hit_rate_with_write_back"]) for row in rows]
+        assert rates == [(0, 0), (0, 0.5), (0.5, 0.5)]
+    assert "write_back for a memory of 10 bytes, where" in plan(CYCLE, *arguments)
+    text = plan(CYCLE, *arguments, "--memory", "10", "--plot", str(tmp_path / "plan.svg"))
+    assert "Set write_policy: write_back. Today's memory hits 0.0% with write-through, and 50.0% with" in text
+    assert "A restart then loses" in text
+    assert [line.split()[2:4] for line in text.splitlines() if "< today" in line] == [["0.0%", "50.0%"]]
+    assert "memory with write-back" in (tmp_path / "plan.svg").read_text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("--engine-cache 10 --memory 10 --disk 20", "Keep write_policy: write_through. Today's disk hits 50.0%"),
+        ("--engine-cache 10 --sizes 20", "Choose write_policy: write_through."),
+        ("--engine-cache 10 --memory 10 --state-size 1", "does not apply to a model with Mamba state"),
+        ("--memory 10", "does not apply to engines without a local prefix cache"),
+    ],
+)
+def test_write_through_is_recommended_otherwise(plan, arguments, advice):
+    assert advice in plan(CYCLE, *arguments.split())
+
+
+@pytest.mark.parametrize(("new_tokens", "advice"), [(600, "Set write_policy: write_back"), (640, "gain is too small")])
+def test_write_back_must_gain_two_points(plan, new_tokens, advice):
+    assert advice in plan([*CYCLE, [99] * new_tokens], "--engine-cache", "10", "--memory", "10")
+
+
+def test_todays_figures_are_for_the_recorded_policy(plan):
+    facts = {"writes_back": True, "cache_size": 10, "cache_per_token": 1, "memory_bytes": 10}
+    fields = {"engine": "ab", "facts": [facts] * 2}
+    today = plan([[1]] * 2, "--json", **fields)["today"]
+    assert (today["write_policy"], today["hit_rate"], today["hit_rate_with_write_through"]) == ("write_back", 0, 0.5)
+    assert "Set write_policy: write_through." in plan([[1]] * 2, **fields)
+
+
+def test_an_engine_that_has_not_written_back_yet_gets_the_token_size_of_another_engine(tmp_path):
+    line = {"input_length": 512, "output_length": 1, "hash_ids": [1]}
+    lines = [line | {"timestamp": at, "engine": at, "facts": {"token_bytes": size}} for at, size in enumerate((7, 0))]
+    (tmp_path / "record").write_text("\n".join(map(json.dumps, lines)))
+    assert json.loads(kvledger("plan", tmp_path / "record", "--json").stdout)["token_bytes"] == 7
+
+
 def test_the_busiest_minute_may_begin_at_any_time(plan):
     times = [0, *range(100_000, 140_000, 1000), 410_000]
     today = plan([[1, 2, 3]] * 42, "--json", "--disk", "9", timestamp=times)["today"]
@@ -128,7 +179,12 @@ def test_records_keep_their_engines_and_are_compared_with_sessions(plan):
     arguments = ("--json", "--engine-cache", "9")
     recorded = plan(prompts, *arguments, "--engines", "5", engine="abab")
     assert (recorded["routing"], recorded["engines"], recorded["hit_rate_without_store"]) == ("recorded", 2, 0.3)
-    assert recorded["other_routing"] == {"routing": "session", "hit_rate_without_store": 0.6, "hit_rate_today": None}
+    assert recorded["other_routing"] == {
+        "routing": "session",
+        "hit_rate_without_store": 0.6,
+        "hit_rate_today": None,
+        "hit_rate_today_with_write_back": None,
+    }
     assert "--engines 5 has no effect" in recorded["warnings"][-1]
     assert plan(prompts, *arguments, "--routing", "session", engine="abab")["hit_rate_without_store"] == 0.6
 

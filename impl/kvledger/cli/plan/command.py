@@ -96,6 +96,8 @@ def plan(
     on simulated LRU caches. A record contains the sizes of its model and its store, and the options override them. Another
     trace needs --model or --token-size. All sizes count in powers of 1024, so GB means GiB.
 
+    The command also compares write-through with write-back, and tells which write_policy to choose.
+
     The exit code is 1 if a file cannot be used or the model's sizes are unknown, and 2 for a wrong argument.
     """
     size_texts = sizes.split(",") if sizes else []

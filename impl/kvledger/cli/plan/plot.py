@@ -58,6 +58,13 @@ def _draw_hit_rates(report: Report, axes: "Axes") -> None:
     axes.plot(
         sizes, [100 * row.memory_hit_rate for row in report.sizes], "o-", color=MEMORY, label="memory of this size"
     )
+    if report.write_back_applies:
+        for tier, colour, rates in (
+            ("disk tier", DISK, [row.disk_hit_rate_with_write_back for row in report.sizes]),
+            ("memory", MEMORY, [row.memory_hit_rate_with_write_back for row in report.sizes]),
+        ):
+            percents = [100 * (rate or 0) for rate in rates]
+            axes.plot(sizes, percents, "s:", color=colour, fillstyle="none", label=f"{tier} with write-back")
     axes.axhline(100 * report.hit_rate_without_store, linestyle=":", color="grey", label="no store")
     if (other := report.other_routing) is not None:
         label = f"no store, {ROUTED[other.routing]}"
@@ -80,7 +87,8 @@ def _draw_reads(report: Report, axes: "Axes") -> None:
     ]
     for label, colour, style, rates in lines:
         axes.plot([row.bytes for row in rows], [(rate or 0) / 1e9 for rate in rates], style, color=colour, label=label)
-    axes.set(ylabel="reads, GB/s", ylim=(0, None))
+    policy = " with write-through" if report.write_back_applies else ""
+    axes.set(ylabel=f"reads{policy}, GB/s", ylim=(0, None))
 
 
 def _label_sizes(axes: "Axes", sizes: Sequence[int]) -> None:

@@ -3,6 +3,7 @@
 A rate is None if the trace has no duration. A *peak* is the rate of the busiest minute.
 """
 
+import functools
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,11 +18,16 @@ from kvledger.sizing.trace import Progress
 MOST_ROWS = 12
 FLAT = 0.002
 """The table ends where the hit rate is so near to its least or its best value."""
+CLEAR_GAIN = 0.02
+"""A smaller gain of write-back is within the calculation's error, and does not pay for the loss at a restart."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """A size as the memory, and as the disk. The disk reads only what today's memory lacks."""
+    """A size as the memory, and as the disk. The disk reads only what today's memory lacks.
+
+    The figures are for write-through, except the last two. These are None if write-back does not apply.
+    """
 
     bytes: int
     memory_hit_rate: float
@@ -35,17 +41,24 @@ class Row:
     disk_peak_read_bytes_per_second: float | None
     disk_written_bytes_per_day: float | None
     fills: bool
+    memory_hit_rate_with_write_back: float | None
+    disk_hit_rate_with_write_back: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Today:
-    """The larger tier decides, because the folder also has what is in memory."""
+    """The larger tier decides, because the folder also has what is in memory. The figures are for `write_policy`."""
 
     tier: str
     bytes: int
     memory_bytes: int
     disk_bytes: int
+    write_policy: str
+    """That of the latest recorded engine, or else the default."""
+    recommended_write_policy: str
     hit_rate: float
+    hit_rate_with_write_through: float
+    hit_rate_with_write_back: float | None
     hit_rate_without_disk: float
     hit_rate_with_twice_the_size: float
     hit_rate_with_compression: float | None
@@ -63,6 +76,7 @@ class OtherRouting:
     routing: Routing
     hit_rate_without_store: float
     hit_rate_today: float | None
+    hit_rate_today_with_write_back: float | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +96,7 @@ class Report:
     prompt_tokens_per_second: float | None
     hit_rate_without_store: float
     hit_rate_with_endless_store: float
+    write_back_applies: bool
     today: Today | None
     other_routing: OtherRouting | None
     sizes: list[Row]
@@ -113,6 +128,7 @@ def make_report(scenario: Scenario, sizes: Sequence[int], progress: Progress) ->
         prompt_tokens_per_second=scenario.period.per_second(fleet.tokens),
         hit_rate_without_store=fleet.own_hit_rate,
         hit_rate_with_endless_store=fleet.endless.hit_rate,
+        write_back_applies=fleet.can_write_back,
         today=today,
         other_routing=other_routing,
         sizes=rows,
@@ -133,7 +149,7 @@ def _telling_sizes(fleet: Fleet, today: Today | None, progress: Progress) -> set
         size //= 2
     while size and len(shown) < MOST_ROWS:
         shown.add(size)
-        if hit_rate(size) <= fleet.own_hit_rate + 10 * FLAT:
+        if max(hit_rate(size), _with_write_back(fleet, "disk", size) or 0) <= fleet.own_hit_rate + 10 * FLAT:
             break
         size //= 2
     if today is None:
@@ -159,7 +175,18 @@ def _row(fleet: Fleet, size: int) -> Row:
         disk_peak_read_bytes_per_second=disk.disk_reads.peak,
         disk_written_bytes_per_day=disk.written_bytes_per_day,
         fills=disk.fills,
+        memory_hit_rate_with_write_back=_with_write_back(fleet, "memory", size),
+        disk_hit_rate_with_write_back=_with_write_back(fleet, "disk", size),
     )
+
+
+def _with_write_back(fleet: Fleet, tier: str, size: int) -> float | None:
+    return fleet.outcome(tier, size, write_back=True).hit_rate if fleet.can_write_back and size else None
+
+
+def write_back_pays(through: float, back: float | None) -> bool:
+    """Takes the hit rates of the two policies."""
+    return back is not None and back - through >= CLEAR_GAIN
 
 
 def _larger_tier(facts: Facts) -> tuple[str, int]:
@@ -171,16 +198,22 @@ def _today(fleet: Fleet, facts: Facts) -> Today | None:
     tier, size = _larger_tier(facts)
     if not size:
         return None
-    outcome = fleet.outcome(tier, size)
+    outcome_of = functools.partial(fleet.outcome, write_back=facts.writes_back)
+    outcome = outcome_of(tier, size)
+    through, back = fleet.outcome(tier, size).hit_rate, _with_write_back(fleet, tier, size)
     return Today(
         tier=tier,
         bytes=size,
         memory_bytes=round(facts.memory_bytes),
         disk_bytes=round(facts.disk_bytes),
+        write_policy="write_back" if facts.writes_back and fleet.can_write_back else "write_through",
+        recommended_write_policy="write_back" if write_back_pays(through, back) else "write_through",
         hit_rate=outcome.hit_rate,
-        hit_rate_without_disk=fleet.outcome("memory", facts.memory_bytes).hit_rate,
-        hit_rate_with_twice_the_size=fleet.outcome(tier, 2 * size).hit_rate,
-        hit_rate_with_compression=None if facts.compressed else fleet.outcome(tier, COMPRESSION_GAIN * size).hit_rate,
+        hit_rate_with_write_through=through,
+        hit_rate_with_write_back=back,
+        hit_rate_without_disk=outcome_of("memory", facts.memory_bytes).hit_rate,
+        hit_rate_with_twice_the_size=outcome_of(tier, 2 * size).hit_rate,
+        hit_rate_with_compression=None if facts.compressed else outcome_of(tier, COMPRESSION_GAIN * size).hit_rate,
         written_bytes_per_day=outcome.written_bytes_per_day,
         saved_tokens_per_second=outcome.saved_tokens_per_s,
         memory_read_bytes_per_second=outcome.memory_reads.mean,
@@ -199,5 +232,6 @@ def _other_routing(scenario: Scenario) -> OtherRouting | None:
     return OtherRouting(
         routing=routing,
         hit_rate_without_store=fleet.own_hit_rate,
-        hit_rate_today=fleet.outcome(tier, size).hit_rate if size else None,
+        hit_rate_today=fleet.outcome(tier, size, write_back=scenario.facts.writes_back).hit_rate if size else None,
+        hit_rate_today_with_write_back=_with_write_back(fleet, tier, size),
     )

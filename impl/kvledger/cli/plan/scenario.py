@@ -84,6 +84,8 @@ class Scenario:
         """An engine without its own facts gets the latest facts of any engine."""
         question = self.question
         facts = self._trace.facts.get(engine) or next(reversed(self._trace.facts.values()), Facts())
+        if not facts.token_bytes and not facts.state_bytes:  # an engine that has not written anything back yet
+            facts = replace(facts, token_bytes=max((one.token_bytes for one in self._trace.facts.values()), default=0))
         if question.model is not None:
             facts = replace(facts, token_bytes=question.model.token_bytes, state_bytes=question.model.state_bytes)
         given = {name: getattr(question, name) for name in ("token_bytes", "state_bytes", "memory_bytes", "disk_bytes")}
@@ -107,7 +109,7 @@ def _fastest_play(requests: int) -> Play:
     except (ImportError, OSError) as error:
         error_console.print(f"warning: {requests:,} requests are slow without numba ({error}); run `pip install numba`")
         return play_in_python
-    error_console.print("compiling the calculation, which takes about ten seconds")
+    error_console.print("compiling the calculation, which takes 10 to 20 seconds")
     return play
 
 

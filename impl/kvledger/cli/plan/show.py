@@ -6,12 +6,15 @@ from rich.table import Table
 
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
-from kvledger.cli.plan.report import OtherRouting, Report, Today
+from kvledger.cli.plan.report import CLEAR_GAIN, OtherRouting, Report, Today, write_back_pays
 from kvledger.sizing.routing import Routing
 
 BAR = 20
 ROUTED = {Routing.RECORDED: "as recorded", Routing.RANDOM: "at random", Routing.SESSION: "by session"}
-_HEADINGS = ("hit rate", "saved\ntokens/s", "reads,\nGB/s", "busiest\nminute")
+_COST_OF_WRITE_BACK = (
+    "A restart then loses what only the GPUs hold, even with a disk tier. "
+    "Write-back does not apply to disaggregated prefill."
+)
 
 
 def show(report: Report) -> None:
@@ -23,6 +26,7 @@ def show(report: Report) -> None:
     paragraphs = [_legend(report)]
     if report.today is not None:
         paragraphs.append(_today(report, report.today))
+    paragraphs.append(_write_policy(report))
     if report.other_routing is not None:
         paragraphs.append(_other_routing(report.other_routing))
     for lines in paragraphs:
@@ -50,6 +54,11 @@ def _traffic(report: Report) -> Iterator[str]:
         yield f"Without a store, the prefill is {_tokens(computed)} tokens a second."
 
 
+def _headings(report: Report) -> list[str]:
+    write_back = ["with\nwrite-back"] if report.write_back_applies else []
+    return ["hit rate", *write_back, "saved\ntokens/s", "reads,\nGB/s", "busiest\nminute"]
+
+
 def _table(*headings: str) -> Table:
     table = Table(box=None, pad_edge=False)
     for heading in headings:
@@ -59,33 +68,34 @@ def _table(*headings: str) -> Table:
 
 
 def _memory_table(report: Report) -> Table:
-    table = _table("memory", *_HEADINGS)
+    table = _table("memory", *_headings(report))
     todays = report.today.memory_bytes if report.today else 0
+    blanks = [""] * (len(_headings(report)) - 1)
     least = report.hit_rate_without_store
-    table.add_row("no store", f"{least:.1%}", "", "", "", _bar(least))
+    table.add_row("no store", f"{least:.1%}", *blanks, _bar(least))
     for row in report.sizes:
         table.add_row(
             _size(row.bytes, fills=row.memory_fills),
-            f"{row.memory_hit_rate:.1%}",
+            *_percents(row.memory_hit_rate, row.memory_hit_rate_with_write_back),
             _tokens(row.memory_saved_tokens_per_second),
             _scaled(row.memory_read_bytes_per_second, 1e9),
             _scaled(row.memory_peak_read_bytes_per_second, 1e9),
             _bar(row.memory_hit_rate) + (" < today" if row.bytes == todays else ""),
         )
     best = report.hit_rate_with_endless_store
-    table.add_row("endless", f"{best:.1%}", "", "", "", _bar(best))
+    table.add_row("endless", f"{best:.1%}", *blanks, _bar(best))
     return table
 
 
 def _disk_table(report: Report) -> Table:
-    table = _table("disk", *_HEADINGS, "writes,\nTB a day")
+    table = _table("disk", *_headings(report), "writes,\nTB a day")
     todays = report.today.disk_bytes if report.today else 0
     memory = report.today.memory_bytes if report.today else 0
     for row in report.sizes:
         if row.bytes >= memory:
             table.add_row(
                 _size(row.bytes, fills=row.fills),
-                f"{row.disk_hit_rate:.1%}",
+                *_percents(row.disk_hit_rate, row.disk_hit_rate_with_write_back),
                 _tokens(row.disk_saved_tokens_per_second),
                 _scaled(row.disk_read_bytes_per_second, 1e9),
                 _scaled(row.disk_peak_read_bytes_per_second, 1e9),
@@ -101,6 +111,8 @@ def _legend(report: Report) -> Iterator[str]:
         yield "It includes the local prefix cache, and the saved tokens are what the store saves beyond that cache."
     else:
         yield "The local prefix cache has no hits here, so the store saves all these tokens. --engine-cache sets its size."
+    if report.write_back_applies:
+        yield 'Except for the hit rate "with write-back", the tables are for the default policy, write-through.'
     if report.today is not None and report.today.memory_bytes:
         memory = units.size(report.today.memory_bytes)
         yield f"A disk reads only what the memory of {memory} lacks. A smaller disk adds nothing."
@@ -111,6 +123,8 @@ def _legend(report: Report) -> Iterator[str]:
 
 
 def _today(report: Report, today: Today) -> Iterator[str]:
+    if today.write_policy == "write_back":
+        yield "Today's engines use write-back, so these figures are for write-back."
     if today.memory_bytes:
         gain = _gain(report, today.hit_rate_without_disk - report.hit_rate_without_store)
         yield f"Today's memory of {units.size(today.memory_bytes)} hits {today.hit_rate_without_disk:.1%}. {gain}"
@@ -133,6 +147,40 @@ def _today(report: Report, today: Today) -> Iterator[str]:
             yield f"{change} would hit {rate:.1%}, which saves {saved:.0%} of today's prefill."
 
 
+def _write_policy(report: Report) -> Iterator[str]:
+    today = report.today
+    if not report.write_back_applies:
+        subject = (
+            "a model with Mamba state or sliding windows"
+            if report.state_bytes
+            else "engines without a local prefix cache"
+        )
+        yield f"Write-back does not apply to {subject}, so keep write_policy: write_through."
+    elif today is None:
+        yield from _write_policy_by_size(report)
+    else:
+        policy = today.recommended_write_policy
+        advice = f"{'Keep' if policy == today.write_policy else 'Set'} write_policy: {policy}."
+        through, back = today.hit_rate_with_write_through, today.hit_rate_with_write_back or 0
+        yield f"{advice} Today's {today.tier} hits {through:.1%} with write-through, and {back:.1%} with write-back."
+        if policy == "write_back":
+            yield _COST_OF_WRITE_BACK
+        elif round(back, 3) > round(through, 3):
+            yield "That gain is too small, because with write-back a restart loses what only the GPUs hold."
+
+
+def _write_policy_by_size(report: Report) -> Iterator[str]:
+    rows = [row for row in report.sizes if write_back_pays(row.memory_hit_rate, row.memory_hit_rate_with_write_back)]
+    points = f"{100 * CLEAR_GAIN:g} points"
+    if rows:
+        *others, last = (units.size(row.bytes) for row in rows)
+        sizes = f"{', '.join(others)} or {last}" if others else last
+        yield f"Choose write_policy: write_back for a memory of {sizes}, where it gains at least {points}."
+        yield _COST_OF_WRITE_BACK
+    else:
+        yield f"Choose write_policy: write_through. Write-back does not gain {points} with any of these memory sizes."
+
+
 def _gain(report: Report, share: float) -> str:
     points = f"It adds {100 * share:.1f} points"
     if report.prompt_tokens_per_second is None:
@@ -148,6 +196,8 @@ def _reads(mean: float | None, peak: float | None) -> Iterator[str]:
 def _other_routing(other: OtherRouting) -> Iterator[str]:
     today = "" if other.hit_rate_today is None else f", and {other.hit_rate_today:.1%} with today's store"
     yield f"Routed {ROUTED[other.routing]}, the engines would hit {other.hit_rate_without_store:.1%} without a store{today}."
+    if other.hit_rate_today is not None and write_back_pays(other.hit_rate_today, other.hit_rate_today_with_write_back):
+        yield f"Write-back would raise that to {other.hit_rate_today_with_write_back:.1%}."
     yield f"--routing {other.routing} shows those tables."
 
 
@@ -158,6 +208,10 @@ def _size(size: int, *, fills: bool) -> str:
 def _bar(share: float) -> str:
     mark = "█" if console.encoding.startswith("utf") else "#"
     return mark * round(BAR * share)
+
+
+def _percents(*shares: float | None) -> list[str]:
+    return [f"{share:.1%}" for share in shares if share is not None]
 
 
 def _tokens(count: float | None) -> str:
