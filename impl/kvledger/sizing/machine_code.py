@@ -40,7 +40,8 @@ def compiled_play() -> Play:
             for name, value in vars(cache).items()
         }
         types = [(name, numba.typeof(value)) for name, value in fields.items()]
-        compiled = class_with(type(cache), *types)()
+        original: type = type(cache)
+        compiled = class_with(original, *types)()
         for name, value in fields.items():
             setattr(compiled, name, value)
         compiled.play()
