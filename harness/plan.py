@@ -75,6 +75,7 @@ class Plan:
             **(by_folder if self.local_store else by_address),
             "compression": self.compression,
             "save_decode_cache": True,  # not the default; more blocks in motion, more to check
+            "write_policy": "write_through",  # the demo loads a prompt right after it was computed
             "load_async": not self.load_sync,
             "trace_dir": self.trace_dir,
             "transfer_mode": self.transfer_mode or "auto",
