@@ -44,6 +44,7 @@ class Case:
     has_eagle: bool = False
     scenes: tuple[str, ...] = USUAL_SCENES
     """The methods of `engine.Story` that run after the restart."""
+    settings: dict = field(default_factory=dict)
 
 
 NGRAM = {"method": "ngram_gpu", "num_speculative_tokens": 2, "prompt_lookup_min": 1, "prompt_lookup_max": 2}
@@ -62,6 +63,7 @@ CASES = {
     # With vLLM's compiled operators for CPUs, this model's answers differ from those of Transformers, also without a connector.
     "MLA": Case("mla", 14, {"compilation_config": {"custom_ops": ["none"]}}),
 }
+WRITE_BACK = Case("llama", 24, scenes=("write_back",), settings={"write_policy": "write_back"})
 
 
 def hybrid(stages=1):

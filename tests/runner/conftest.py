@@ -42,8 +42,8 @@ CONNECTOR = {
     "kv_connector": "MooncakeLedgerConnector",
     "kv_connector_module_path": "tests.runner.watched",
     "kv_role": "kv_both",
-    "kv_connector_extra_config": {"decline_slow_loads": False},
 }
+SETTINGS = {"decline_slow_loads": False}
 
 
 @pytest.fixture(scope="session")
@@ -128,7 +128,7 @@ def run_engine(variables, flags_of, tmp_path_factory):
         flags = flags_of(case) | {"worker_extension_cls": "tests.runner.rank.FewBlocks"}
         given = own | {cases.MOST_BLOCKS: str(blocks), MISTAKE: mistake} | more
         if connector:
-            flags["kv_transfer_config"] = CONNECTOR
+            flags["kv_transfer_config"] = CONNECTOR | {"kv_connector_extra_config": SETTINGS | case.settings}
             given[cases.LOGS] = str(folder)
         return Life(
             run_module("tests.runner.engine", {"flags": flags, "scenes": scenes}, folder / "engine", given), folder

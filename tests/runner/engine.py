@@ -15,8 +15,8 @@ from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine.async_llm import AsyncLLM
 
 from harness.progress import child_main
-from tests.runner.cases import LOGS, LOSES_AN_OBJECT, SAVED, tokens
-from tests.runner.judge import read_log
+from tests.runner.cases import LOGS, LOSES_AN_OBJECT, SAVED, WRITE_BACK, tokens
+from tests.runner.judge import of_kind, read_log
 from tests.support.processes import wait_until
 
 SCENE_LIMIT_S = 600
@@ -89,6 +89,18 @@ class Story:
         await self._ask("beside the long request", tokens(10, 3), 24).has_tokens(1)
         await self._ask("long request", tokens(13, 100), 10).has_tokens(1)
         self._ask("hit behind the long request", SAVED[6], 1)
+
+    async def write_back(self):
+        """Each other prompt leaves two blocks, so together they replace the whole cache."""
+        prompt = tokens(40, 70)
+        await self._ask("deferred", prompt, 2).end
+        await wait_for_saves()
+        if has_connector():
+            assert not of_kind(read_log(Path(os.environ[LOGS], "rank0.jsonl")), "job"), "the prompt was written through"
+        for number in range(WRITE_BACK.few_blocks // 2):
+            await self._ask(f"other {number}", tokens(41 + number, 33), 2).end
+        await wait_for_saves()
+        self._ask("hit after a write-back", prompt, 8)
 
     async def failed_load(self):
         self._ask(LOSES_AN_OBJECT, SAVED[2], 2)

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from tests.runner import judge
-from tests.runner.cases import CASES, LOSES_AN_OBJECT, MANY_BLOCKS
+from tests.runner.cases import CASES, LOSES_AN_OBJECT, MANY_BLOCKS, WRITE_BACK
 from tests.runner.emulated.install import TRITON_ATTENTION
 from tests.runner.hooks import real_orders, simulated_orders
 from tests.support.releases import since
@@ -72,6 +72,15 @@ def test_a_restarted_engine_hits_and_answers_as_without_a_connector(run_engine, 
         assert {"event": "call", "name": "zero_block_ids"} in restarted.ranks[0]
     if "prefix_match_unit" in case.flags:
         assert {"event": "call", "name": "copy_kv_cache_blocks_inplace"} in restarted.ranks[0]
+
+
+def test_an_evicted_prompt_is_written_back_and_gives_the_same_answer(run_engine):
+    life = run_engine(WRITE_BACK, WRITE_BACK.scenes, WRITE_BACK.few_blocks)
+    expected = run_engine(WRITE_BACK, WRITE_BACK.scenes, MANY_BLOCKS, connector=False).answers
+    assert_keeps_the_rules(life, expected)
+    assert hits(life.answers) == hits(expected) == {"hit after a write-back": 64}
+    (load,) = [job for job in judge.of_kind(life.ranks[0], "job") if job["kind"] != "save"]
+    assert len(load["blocks"]) == 4
 
 
 def test_tritons_own_attention_reads_what_was_loaded(run_engine):
