@@ -20,6 +20,8 @@ from tests.differential import search
 from tests.differential.engine import Outcome, running_store
 
 SEED_LIMIT_S = 1800
+WRITE_BACK_EVERY = 5
+"""Every fifth seed also plays with write-back."""
 
 
 def parse(argv):
@@ -27,7 +29,9 @@ def parse(argv):
     parser.add_argument("--minutes", type=float, default=5)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--count", type=int)
-    parser.add_argument("--against", metavar="COMMIT")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--against", metavar="COMMIT")
+    either.add_argument("--write-back", action="store_true")
     parser.add_argument("--show", action="store_true")
     parser.add_argument("--outcomes", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
@@ -60,6 +64,8 @@ def show(comparison):
 def report(seed, comparisons, counts, *, shows):
     for number, comparison in enumerate(comparisons):
         counts["workloads"] += 1
+        counts["blocks written back"] += comparison.ours.written_back
+        counts["blocks written back to a cold store, and loaded"] += comparison.ours.loaded_back
         losses = comparison.losses()
         for loss in losses:
             kind = "loss with both connectors" if loss.is_inherent else "FINDING"
@@ -70,7 +76,16 @@ def report(seed, comparisons, counts, *, shows):
             if shows:
                 show(comparison)
             else:
-                print(f"    ./dev compare --seed {seed} --count 1 --show")
+                print(
+                    f"    ./dev compare --seed {seed} --count 1 --show{' --write-back' * comparison.setup.writes_back}"
+                )
+
+
+def draws_of(seed, options):
+    if not options.write_back:
+        yield search.draw(seed)
+    if options.write_back or (seed % WRITE_BACK_EVERY == 0 and not options.against):
+        yield search.draw(seed, writes_back=True)
 
 
 def main(argv=None):
@@ -88,10 +103,10 @@ def main(argv=None):
         if options.against:
             commits.unpack(options.against, folder)
         for seed in itertools.islice(itertools.count(options.seed), options.count):
-            setup, workloads = search.draw(seed)
-            print(f"{time.monotonic() - began:5.0f} s  seed {seed}: {setup}", flush=True)
-            earlier = earlier_outcomes(seed, folder) if options.against else None
-            report(seed, search.compare(setup, workloads, store, earlier), counts, shows=options.show)
+            for setup, workloads in draws_of(seed, options):
+                print(f"{time.monotonic() - began:5.0f} s  seed {seed}: {setup}", flush=True)
+                earlier = earlier_outcomes(seed, folder) if options.against else None
+                report(seed, search.compare(setup, workloads, store, earlier), counts, shows=options.show)
             if options.count is None and time.monotonic() > began + 60 * options.minutes:
                 break
     for name, count in sorted(counts.items()):

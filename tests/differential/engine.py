@@ -22,12 +22,14 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from harness.audit import store_client
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.protocol import Kind
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.sides import call_rank
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.core import Workers
-from tests.differential.workloads import FORGETFUL, LONGEST, RESET, RESET_RUNNING
+from tests.differential.workloads import COLD, FORGETFUL, LONGEST, RESET, RESET_RUNNING
 from tests.support.cores import EarlyCore
+from tests.support.free_queue import is_intact
 from tests.support.limits import HANG_S
 from tests.support.workers import Worker
 
@@ -61,6 +63,10 @@ class Outcome:
     end_s: float = 0.0
     preemptions: int = 0
     call_succeeded: bool | None = None
+    written_back: int = 0
+    """The blocks that kvledger has begun to save from vLLM's free queue."""
+    loaded_back: int = 0
+    """Those of them that it has loaded later, if the store was cold."""
     steps: list[tuple[float, float]] = field(default_factory=list, repr=False)
     """When each step with tokens began and ended."""
 
@@ -96,7 +102,7 @@ def _wait_for(is_done, what):
 
 
 class Engine(BenchEngine):
-    """Each connector has its default settings."""
+    """Each connector has its default settings, except for `Setup.writes_back`."""
 
     def __init__(self, side, setup, store):
         self.clock = Clock()
@@ -107,9 +113,11 @@ class Engine(BenchEngine):
         self._lookup_s = setup.lookup_s
         self._step_s, self._token_s = STEP_S, TOKEN_S
         parts = Parts(clock=self.clock)
+        self.writes_back = setup.writes_back and side == KVLEDGER
+        settings = {"write_policy": "write_back"} if self.writes_back else {}
 
         def make_scheduler():
-            BenchEngine.__init__(self, side, setup.shape, memory=_memory)
+            BenchEngine.__init__(self, side, setup.shape, memory=_memory, **settings)
             return self.scheduler
 
         core = EarlyCore(_with_weights(Workers(self._launch)))
@@ -151,17 +159,29 @@ class Engine(BenchEngine):
             if self.side != RAW:
                 self._store.remove_all(True)
                 for document, tokens in workload.stored().items():
-                    self.add([documents[document]] * tokens + [0])
-                    self._drain()
+                    self._save([documents[document]] * tokens + [0])
             self.forget()
             self._forgets = workload.store == FORGETFUL and self.side != RAW
             outcome = _Play(self, workload, prompts).run()
             self.on_step = _ignore
             self._drain()
+            self._check_pool()
             self._forgets = False
             for served, prompt in zip(outcome.requests, prompts, strict=True):
                 served.saved = 0 if self.side == RAW else self._offered(prompt)
         return outcome
+
+    def _save(self, prompt):
+        request = self.request(prompt, 1)
+        if self.writes_back:  # a prefill for another engine is written through
+            request.kv_transfer_params = {"do_remote_decode": True}
+        self.scheduler.add_request(request)
+        self._drain()
+
+    def _check_pool(self):
+        pool = self.scheduler.kv_cache_manager.block_pool
+        assert is_intact(pool), f"{self.side} has broken vLLM's free queue"
+        assert pool.get_num_free_blocks() == pool.num_gpu_blocks - 1, f"{self.side} is idle and holds blocks"
 
     def _offered(self, prompt):
         request = self.add([*prompt, 0][:LONGEST])
@@ -247,16 +267,18 @@ def _memory(shape):
 
 
 class _Play:
-    """The clients of one workload. They observe only vLLM's schedules and requests."""
+    """The clients of one workload. All that the rules judge comes from vLLM's schedules and requests."""
 
     def __init__(self, engine, workload, prompts):
         self._engine = engine
         self._call = workload.call
+        self._is_cold = workload.store == COLD
         self._began_s = engine.clock.now_s
         self._outcome = Outcome([Served() for _ in prompts])
         self._coming = deque(zip(workload.asks, prompts, self._outcome.requests, strict=True))
         self._open = {}
         self._places = itertools.count()
+        self._written_back = set()
         engine.on_step = self._scheduled
 
     @property
@@ -298,6 +320,16 @@ class _Play:
                 served.place = next(self._places)
                 served.own_hit = request.prefill_stats.num_local_cached_tokens
                 served.store_hit = new.num_computed_tokens - served.own_hit
+        if self._engine.writes_back:
+            self._count_write_backs(output.kv_connector_metadata.plan.jobs)
+
+    def _count_write_backs(self, jobs):
+        for job in jobs:
+            if job.is_write_back:
+                self._written_back.update(job.hashes)
+                self._outcome.written_back += len(job.hashes)
+            elif job.kind is Kind.LOAD and self._is_cold:
+                self._outcome.loaded_back += len(self._written_back.intersection(job.hashes))
 
     def _receive(self):
         for request, ask, served in list(self._open.values()):

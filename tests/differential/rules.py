@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tests.differential.engine import STEP_S, Outcome
-from tests.differential.workloads import FORGETFUL, WARM, Setup, Workload
+from tests.differential.workloads import COLD, FORGETFUL, WARM, Setup, Workload
 
 HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
 """The documented defaults. They are not imported, so that a longer default is a finding."""
@@ -40,10 +40,13 @@ class Comparison:
         if self.workload.store == FORGETFUL:
             found += self._order()
             found += self._against_plain("own cache", self._own_misses, self._blocks_slack)
+        elif self.workload.store == COLD and self.setup.writes_back:
+            found += self._against_plain("hit tokens", self._misses, self._hits_slack)
         else:
-            found += self._against("in-tree", self.in_tree, "saved tokens", self._unsaved, 0)
             found += self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._hits_slack)
-        if self.workload.store == WARM:
+            if not self.setup.writes_back:
+                found += self._against("in-tree", self.in_tree, "saved tokens", self._unsaved, 0)
+        if self.workload.store == WARM or self.setup.writes_back:
             found += self._against_plain("end", lambda outcome: outcome.end_s, self._end_slack)
             found += self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
         return found + (self._against_earlier() if self.earlier else [])

@@ -12,8 +12,8 @@ WORKLOADS = 6
 """Of one seed. They share their engines, because Mooncake needs a second to close a client."""
 
 
-def draw(seed):
-    setup = draw_setup(seed)
+def draw(seed, *, writes_back=False):
+    setup = draw_setup(seed, writes_back=writes_back)
     return setup, [draw_workload(f"{seed} {number}", setup) for number in range(WORKLOADS)]
 
 

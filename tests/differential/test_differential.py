@@ -2,13 +2,15 @@
 
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 
 from bench import commits
+from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.differential import search
 from tests.differential.engine import running_store
-from tests.differential.workloads import FORGETFUL, WARM, Ask, Setup, Workload
+from tests.differential.workloads import COLD, FORGETFUL, WARM, Ask, Setup, Workload
 from tests.support.programs import missing
 from tests.support.releases import since
 
@@ -70,3 +72,57 @@ def test_requests_that_swap_places_in_the_order_of_eviction_hit_as_much_together
     ours = [one.ours.requests[-1].own_hit for one in comparisons]
     plain = [one.plain[0].requests[-1].own_hit for one in comparisons]
     assert sorted(ours) == sorted(plain)
+
+
+@pytest.mark.parametrize("seed", [12, pytest.param(7, marks=pytest.mark.deep)])
+def test_write_back_does_no_worse(store, seed):
+    """Both seeds have aborts, resets and late reports."""
+    comparisons = search.compare(*search.draw(seed, writes_back=True), store)
+    findings = [loss for comparison in comparisons for loss in comparison.losses() if not loss.is_inherent]
+    assert findings == [], f"./dev compare --seed {seed} --count 1 --show --write-back"
+    assert sum(comparison.ours.loaded_back for comparison in comparisons) > 0
+
+
+def documents_return(store, kind, documents, **setup):
+    """Twenty documents pass through a cache for twelve, and then these documents return."""
+    asks = tuple(Ask(float(turn), document, 2048, 8, 4) for turn, document in enumerate([*range(20), *documents]))
+    (comparison,) = search.compare(Setup(cache_tokens=24_576, writes_back=True, **setup), [Workload(asks, kind)], store)
+    return comparison
+
+
+@pytest.mark.parametrize("setup", [{"depth": 1}, {"depth": 2, "late_steps": 1}], ids=str)
+def test_write_back_saves_each_document_that_vllm_evicts_at_a_steady_pace(store, setup):
+    comparison = documents_return(store, COLD, range(4), **setup)
+    assert not comparison.losses()
+    assert [served.store_hit for served in comparison.ours.requests[20:]] == [2048] * 4
+    assert comparison.ours.requests[19].saved == 0
+
+
+def own_hits(store):
+    comparison = documents_return(store, FORGETFUL, reversed(range(20)))
+    assert comparison.ours.written_back > 0
+    return [[served.own_hit for served in outcome.requests] for outcome in (comparison.ours, comparison.plain[0])]
+
+
+def test_write_back_keeps_the_order_of_eviction(store):
+    ours, plain = own_hits(store)
+    assert ours == plain
+
+
+def test_a_wrong_write_back_that_makes_its_blocks_young_is_noticed(store):
+    def leave_at_far_end(queue, block_ids):
+        queue.touched([queue.pool.blocks[block_id] for block_id in block_ids])
+
+    with mock.patch.object(FreeQueue, "put_back", leave_at_far_end):
+        ours, plain = own_hits(store)
+    assert ours != plain
+
+
+def test_write_back_adds_no_preemption_when_answers_outgrow_the_cache(store):
+    old = [Ask(float(document), document, 2048, 8, 1) for document in range(14)]
+    crowd = [Ask(15.0, 20 + number, 2000, 8, 120) for number in range(12)]
+    workload = Workload((*old, *crowd, Ask(30.0, 0, 2048, 8, 1)), COLD)
+    (comparison,) = search.compare(Setup(cache_tokens=24_576, writes_back=True), [workload], store)
+    assert not comparison.losses()
+    assert 0 < comparison.ours.preemptions <= comparison.plain[0].preemptions
+    assert comparison.ours.loaded_back > 0

@@ -28,6 +28,8 @@ class Setup:
     late_steps: int = 0
     """The ranks' results reach the scheduler so many steps late."""
     lookup_s: float = 0.0
+    writes_back: bool = False
+    """kvledger has `write_policy: write_back`. Only with full attention."""
 
     @property
     def shape(self):
@@ -77,9 +79,9 @@ class Workload:
         return {document: count for document, count in tokens.items() if count}
 
 
-def draw_setup(seed):
+def draw_setup(seed, *, writes_back=False):
     draw = random.Random(f"setup {seed}")
-    model = draw.choices(list(WINDOWS), [4, 1, 1])[0]
+    model = draw.choices(list(WINDOWS), [1, 0, 0] if writes_back else [4, 1, 1])[0]
     return Setup(
         model=model,
         block=512 if model == "recurrent state" else draw.choice([16, 64, 64, 128, 128, 128]),
@@ -90,6 +92,7 @@ def draw_setup(seed):
         policy=draw.choice(["fcfs", "fcfs", "priority"]),
         late_steps=draw.choice([0, 0, 1]),
         lookup_s=draw.choice([0.0, 0.0, 0.002, 0.02]),
+        writes_back=writes_back,
     )
 
 

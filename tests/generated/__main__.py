@@ -18,6 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from hypothesis.strategies import SearchStrategy
+
 from tests.generated import draws, lines, share
 from tests.generated.story import Setup, Turn, as_json
 from tests.published.catalog import MODELS
@@ -25,6 +27,8 @@ from tests.published.client import TrialError, Trials, running_trials
 
 SETUP_LIMIT_S = 25
 """A set-up begins no story after this time. Many set-ups reach more of vLLM's lines than a few slow set-ups."""
+WRITE_BACK_EVERY = 5
+"""After so many set-ups comes a further set-up with write-back."""
 
 
 def parse(argv: list[str] | None) -> argparse.Namespace:
@@ -32,7 +36,9 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--minutes", type=float, default=5)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--model", choices=MODELS, metavar="NAME")
-    parser.add_argument("--without-local-cache", action="store_true")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--without-local-cache", action="store_true")
+    either.add_argument("--write-back", action="store_true")
     parser.add_argument("--keep-going", action="store_true")
     parser.add_argument("--shrink", type=float, metavar="SECONDS")
     parser.add_argument("--replay", type=json.loads, metavar="JSON")
@@ -92,6 +98,15 @@ def tell(finding: dict[str, Any], setup: Setup, twin: str | None) -> str:
     return "\n    ".join(rows)
 
 
+def series(options: argparse.Namespace) -> Iterator[tuple[SearchStrategy[Setup], str]]:
+    usual = draws.setups(options.model, without_local_cache=options.without_local_cache)
+    for number in itertools.count():
+        if not options.write_back:
+            yield usual, f"{options.seed} {number}"
+        if options.write_back or ((number + 1) % WRITE_BACK_EVERY == 0 and not options.without_local_cache):
+            yield draws.write_back_setups(options.model), f"{options.seed} {number} write-back"
+
+
 def work(options: argparse.Namespace) -> Iterator[tuple[Setup, dict[str, Any]]]:
     """Each set-up, with the arguments of its search. A seed gives the same series on every host."""
     if options.replay:
@@ -99,11 +114,9 @@ def work(options: argparse.Namespace) -> Iterator[tuple[Setup, dict[str, Any]]]:
         return
     print(f"seed {options.seed}", flush=True)
     deadline = time.monotonic() + 60 * options.minutes
-    setups = draws.setups(options.model, without_local_cache=options.without_local_cache)
-    for number in itertools.count():
+    for setups, seed in series(options):
         if (left_s := deadline - time.monotonic()) <= 0:
             return
-        seed = f"{options.seed} {number}"
         yield draws.example(setups, seed), {"seed": seed, "limit_s": min(left_s, SETUP_LIMIT_S)}
 
 

@@ -7,7 +7,7 @@ All objects under that epoch and salt must have the marks of just these weights.
 import hashlib
 import itertools
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container
 
 import numpy
@@ -32,7 +32,9 @@ Contents = dict[bytes, tuple[int, int, numpy.ndarray, int]]
 
 class Audit:
     def __init__(self, model: Model, keys: KeySpace) -> None:
+        self.seen: Counter[str] = Counter()
         self._model, self._keys = model, keys
+        self._written_back: set[bytes] = set()
         self._ranks = start_ranks(model, instance_id="audit")
         self._job_ids = itertools.count(1)
         self._adapters = Adapters()
@@ -55,6 +57,7 @@ class Audit:
             self._epochs.setdefault(side._ledger.epoch, weights.model)
         for job in plan.jobs:
             self._epochs.setdefault(job.epoch, weights.model)
+            self._count_write_back(job)
         for new in output.scheduled_new_reqs:
             if not (salt := side.adapters.salt(new.lora_request)):
                 continue
@@ -63,16 +66,25 @@ class Audit:
             else:
                 self._salts_for_files[new.lora_request.lora_int_id].add(salt)
 
+    def _count_write_back(self, job: Job) -> None:
+        if job.is_write_back:
+            self._written_back.update(job.hashes)
+            self.seen["write-back: blocks from the free queue"] += len(job.hashes)
+        elif job.kind is Kind.LOAD:
+            self.seen["write-back: blocks loaded later"] += len(self._written_back.intersection(job.hashes))
+
     def check(self, clients: list[Client], *, may_refuse: Container[int], may_lose: bool) -> int:
         """Returns the number of blocks that were saved since the last check. The engines must be idle.
 
-        The engines of `may_refuse` had a reason to cancel saves. If the store has such a block, it must be right all the same.
+        The engines of `may_refuse` had a reason to cancel saves, and a write-back yields to requests. If the store has
+        such a block, it must be right all the same.
         """
         contents = self._contents(clients)
         owed: dict[str, dict[bytes, None]] = defaultdict(dict)
         doubtful: dict[str, dict[bytes, None]] = defaultdict(dict)
         for (engine, job_id), job in self._jobs.items():
-            is_refused = engine in may_refuse and (engine, job_id) in self._cancelled
+            is_refused = (engine in may_refuse or job.is_write_back) and (engine, job_id) in self._cancelled
+            self.seen["write-back: cancelled jobs"] += is_refused and job.is_write_back
             names = doubtful if may_lose or is_refused else owed
             names[job.epoch] |= dict.fromkeys(job.hashes)
         self._jobs.clear()

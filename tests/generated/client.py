@@ -106,6 +106,8 @@ class Client:
             next(self._later_steps, None)
         if request.is_finished():
             return
+        if turn.churn and self.runs_with(0):
+            self.pool.churn(turn.churn)
         if turn.preempted_after is not None and not request.num_preemptions:
             if self.runs_with(turn.preempted_after):
                 self.pool.starved.add(request)

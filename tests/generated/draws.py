@@ -309,6 +309,27 @@ def setups(draw: st.DrawFn, model: str | None = None, *, without_local_cache: bo
 
 
 @st.composite
+def write_back_setups(draw: st.DrawFn, model: str | None = None) -> Setup:
+    """In a few of them, the model, a role or a flag makes an engine write through."""
+    if model is None and draw(chance(0.9)):
+        model = draw(st.sampled_from([name for name in MODELS if family_of(name) == "full attention"]))
+    setup = draw(setups(model))
+    if draw(chance(0.7)):
+        setup.flags.pop("enable_prefix_caching", None)
+        setup = dataclasses.replace(setup, roles=("kv_both", setup.roles[1]), second_caches=False)
+    return with_write_back(setup)
+
+
+def with_write_back(setup: Setup) -> Setup:
+    """A small cache turns over quickly, and divides a prompt among several jobs."""
+    deployment, small = setup.deployment, {}
+    if family_of(deployment.model) == "full attention" and deployment.draft_model != "window":
+        small = {"num_gpu_blocks_override": 512, "max_model_len": 4096 * deployment.context_ranks}
+    settings = setup.settings | {"write_policy": "write_back"}
+    return dataclasses.replace(setup, flags=setup.flags | small, settings=settings)
+
+
+@st.composite
 def positions(draw: st.DrawFn, sizes: Sizes, least: int, most: int) -> int:
     """Often at or near the end of a block."""
     position = draw(between(least, most))
@@ -403,7 +424,8 @@ def openings(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         room = draw(between(chunk, 2 * chunk))
         return [other, dataclasses.replace(long, pictures=pictures), dataclasses.replace(urgent, room=room)]
     engine = savers[-1]
-    if not setup.has_tiers and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
+    saves_again = not setup.has_tiers and not setup.asks_for_write_back
+    if saves_again and draw(chance(0.06 if setup.looks_up(engine) else 0.3)):
         adds = draw(positions(sizes, sizes.longest_prompt // 3, sizes.longest_prompt // 2))
         popular = Turn(adds=adds, engine=engine, salt=POPULAR_SALT, popular=True)
         return [popular, Turn(parent=0, keeps=adds, salt=POPULAR_SALT, empties="vllm")]
@@ -588,6 +610,16 @@ def with_nan(draw: st.DrawFn, story: Story) -> Story:
 
 
 @st.composite
+def with_churn(draw: st.DrawFn, story: Story) -> Story:
+    """Write-backs run beside the turns and their troubles. At the end, a retry loads what was written back."""
+    churns = some_of({"churn": (draw(st.sampled_from([0.2, 0.7])), [0, 0, 0, 4, 16, 64])})
+    parent = draw(between(len(story) // 2, len(story) - 1))
+    old = story[parent]
+    retry = Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt, empties="vllm")
+    return [*(dataclasses.replace(turn, **draw(churns)) for turn in story), retry]
+
+
+@st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
     share_of_trouble = draw(st.sampled_from([0, 0.4, 0.8]))
@@ -620,6 +652,8 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story += [dataclasses.replace(first, empties="memory" if setup.has_tiers else "vllm"), *others]
     if setup.trains:
         story = draw(with_training(setup, sizes, story))
+    if "num_gpu_blocks_override" in setup.flags:
+        story = draw(with_churn(story))
     receipts = some_of({"receipt": (0.6, [True])})
     story = [dataclasses.replace(turn, options=turn.options | draw(receipts)) for turn in story]
     return draw(with_nan(story)) if checks_nan(setup) and draw(chance(0.3)) else story

@@ -3,7 +3,7 @@
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock
@@ -20,12 +20,12 @@ from tests.generated.incidents import Incidents
 from tests.generated.inputs import start_engine, with_prefix_caching
 from tests.generated.lines import unmeasured
 from tests.generated.lower_tier import LowerTier
-from tests.generated.pool import Pool
+from tests.generated.pool import NEAR_EVICTION, Pool
 from tests.generated.prefills import Prefills, check_receipt
 from tests.generated.records import Records, impossible_causes
 from tests.generated.reference import Reference
 from tests.generated.sibling import Sibling
-from tests.generated.story import Finding, Setup, Story, Text, Turn, is_picture, texts_of
+from tests.generated.story import WORDS, Finding, Setup, Story, Text, Turn, is_picture, texts_of
 from tests.generated.trainer import Trainer
 from tests.published.engine import REQUEST_LIMIT_S, Engine, child_of
 from tests.published.model import Model
@@ -106,6 +106,12 @@ class Fleet:
         """The engines whose own cache may have wrong KV in this story, by a mistake of vLLM."""
         self._old_faults = [Counter(), Counter()]
         self._declined = [0, 0]
+        self._deferred: list[Client] = []
+        """The store must have the blocks of these requests after the next `_turn_caches_over`."""
+
+    def _writes_back(self, engine: int) -> bool:
+        can_defer = self._setup.roles[engine] == "kv_both" and self._setup.caches(engine)
+        return self._setup.asks_for_write_back and can_defer and not self._model.sparse_groups
 
     def _start(self, number: int, folder: Path) -> Engine:
         model = with_prefix_caching(self._model) if self._setup.caches(number) else self._model
@@ -143,8 +149,9 @@ class Fleet:
     def play(self, story: Story, seed: int) -> Counter[str]:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
         self._clients, self._judged, self._seen = [], 0, Counter()
-        for counter in (self._incidents, *self._trainers):
+        for counter in (self._incidents, self._audit, *self._trainers):
             counter.seen = self._seen
+        self._deferred.clear()
         self._may_refuse.clear()
         self._may_be_wrong.clear()
         self._empty("all")
@@ -160,10 +167,12 @@ class Fleet:
             if turn.popular:
                 self._lose_popular_prompt(turn, text)
         self._judge()
+        self._write_back()
         for probe, text in zip(probes, texts[len(story) :], strict=True):
             self._send(probe, text)
             self._settle()
             self._judged += 1
+            self._turn_caches_over()
             may_be_mute = self._saves_less or self._accounts[probe.engine].may_be_mute
             if not self._read_back() and not may_be_mute:
                 raise Finding("saves no more", f"engine {probe.engine} saved nothing of a new prompt")
@@ -180,6 +189,7 @@ class Fleet:
         if turn.starts == "idle" or not self._clients:
             self._judge()
             if turn.empties:
+                self._write_back()
                 self._empty(turn.empties)
         elif turn.starts == "behind":
             self._run_until(lambda: self._clients[-1].has_left)
@@ -188,6 +198,8 @@ class Fleet:
         else:
             steps = itertools.count()
             self._run_until(lambda: next(steps) >= turn.delay)
+        if turn.churn is not None:
+            self._pools[turn.engine].bring_near_eviction()
         if turn.calls and turn.calls_at not in MOMENTS:
             self._call_first(turn)
         if not self._trainers[turn.engine].can_serve(turn):
@@ -223,6 +235,39 @@ class Fleet:
                 return
             saved = self._read_back()
         raise Finding("saves no more", f"engine {turn.engine} does not save a popular prompt that the store has lost")
+
+    def _turn_caches_over(self) -> None:
+        """Other work evicts all cached blocks, slowly enough for write-back. Tiny requests make the steps."""
+        for number, (engine, pool) in enumerate(zip(self._engines, self._pools, strict=True)):
+            while self._writes_back(number) and pool.bring_near_eviction():
+                tiny = Client(Turn(adds=1, engine=number), Text([WORDS.stop], [WORDS.start]), engine, pool)
+                self._accounts[number].add(tiny)
+                self._settle()
+                pool.churn(NEAR_EVICTION * 3 // 2)
+
+    def _write_back(self) -> None:
+        self._turn_caches_over()
+        self._seen["blocks: stored and read back"] += self._read_back()
+        with unmeasured():
+            for client in () if self._saves_less else self._deferred:
+                self._reference.learn(client, was_alone=False)
+                self._seen["write-back: requests that must be stored"] += 1
+        self._deferred.clear()
+
+    def _learn(self, clients: Collection[Client]) -> None:
+        """A deferred save is owed only later, and only if nothing may have taken its blocks by surprise."""
+        turns = [client.turn for client in clients]
+        disturbed = {turn.engine for turn in turns if turn.crowded or turn.churn or turn.incident}
+        called = {engine for turn in turns if turn.calls for engine in turn.calls_to}
+        self._deferred = [client for client in self._deferred if client.turn.engine not in disturbed | called]
+        if len(turns) > 1 or any(turn.calls_at != "before" for turn in turns):
+            disturbed |= called
+        for client in () if self._saves_less else clients:
+            turn = client.turn
+            if not self._writes_back(turn.engine) or turn.streams or turn.options.get("keep"):
+                self._reference.learn(client, was_alone=len(clients) == 1)
+            elif turn.engine not in disturbed:
+                self._deferred.append(client)
 
     def _empty(self, what: str) -> None:
         for pool, account in zip(self._pools, self._accounts, strict=True):
@@ -291,8 +336,7 @@ class Fleet:
         self._check_health()
         with unmeasured():
             self._check_hits(clients)
-            for client in () if self._saves_less else clients.values():
-                self._reference.learn(client, was_alone=len(clients) == 1)
+            self._learn(clients.values())
         for engine, pool in zip(self._engines, self._pools, strict=True):
             engine.recoveries = 0
             engine.aborted.clear()
@@ -412,6 +456,8 @@ class Fleet:
             self._seen.update(f"explained faults: {fault}" for fault in new)
             if pool.held_blocks:
                 raise Finding("held blocks", f"engine {number} is idle and holds {pool.held_blocks} blocks")
+            if self._writes_back(number) and not pool.is_intact:
+                raise Finding("broken free queue", f"the list of engine {number} does not have just its free blocks")
 
     def _explains(self, fault: str, engine: int) -> bool:
         account = self._accounts[engine]

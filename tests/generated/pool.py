@@ -8,6 +8,10 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request, RequestStatus
 
 from tests.published.engine import Engine
+from tests.support import free_queue
+
+NEAR_EVICTION = 24
+"""So many blocks before the eviction, a block is well within write-back's least margin."""
 
 
 class Pool:
@@ -31,6 +35,10 @@ class Pool:
     @property
     def held_blocks(self) -> int:
         return self._pool.num_gpu_blocks - self._pool.get_num_free_blocks() - 1  # the null block is never free
+
+    @property
+    def is_intact(self) -> bool:
+        return free_queue.is_intact(self._pool)
 
     def note(self, output: SchedulerOutput) -> None:
         self.preemptions += len(output.preempted_req_ids)
@@ -59,6 +67,22 @@ class Pool:
         for rank in self._engine.ranks:
             rank.cache.spoil(list(free))
         self._free(free.values())
+
+    def churn(self, count: int) -> None:
+        """Other work overwrites the next free blocks, and leaves them at the far end of the free queue."""
+        if blocks := self._pool.get_new_blocks(min(count, self._pool.get_num_free_blocks())):
+            used = [block.block_id for block in blocks if self.released.pop(block.block_id, None)]
+            for rank in self._engine.ranks if used else ():
+                rank.cache.spoil(used)
+            self._pool.unpin_blocks(blocks, lambda _: None)
+
+    def bring_near_eviction(self) -> bool:
+        """Evicts nothing. Returns whether any free block is cached."""
+        free = self._pool.get_num_free_blocks()
+        uncached = self._pool.get_num_uncached_free_blocks(free)
+        if NEAR_EVICTION < uncached < free:
+            self.churn(uncached - NEAR_EVICTION)
+        return uncached < free
 
     def _note_and_free(self, blocks, *arguments, **options):
         blocks = list(blocks)

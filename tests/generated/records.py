@@ -100,7 +100,7 @@ def impossible_causes(
     turns = [client.turn for client in clients]
     options = {name for turn in turns for name in turn.options}
     forbids_saves = options & {"store", "max_store_tokens"} or "kv_consumer" in setup.roles
-    may_evict = setup.full_store or any(turn.popular for turn in turns)
+    may_evict = setup.full_store or setup.asks_for_write_back or any(turn.popular for turn in turns)
     is_possible = {
         "other_keys weights": has_new_keys,
         "other_keys adapter": any(turn.adapter for turn in turns),

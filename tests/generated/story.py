@@ -61,6 +61,10 @@ class Setup:
         return self.tier is not None or "disk_dir" in self.settings
 
     @property
+    def asks_for_write_back(self) -> bool:
+        return self.settings.get("write_policy") == "write_back"
+
+    @property
     def reads_weights(self) -> bool:
         return not self.packed and self.settings.get("read_weights", True)
 
@@ -99,6 +103,8 @@ class Turn:
     reuses_id: bool = False
     crowded: bool = False
     """While the request lives, other work overwrites each block as soon as the block is free."""
+    churn: int | None = None
+    """For write-back: other work brings the cached blocks close to eviction, and then takes so many blocks in each step."""
     preempted_after: int | None = None
     """Tokens of the answer."""
     aborted: str | None = None

@@ -37,17 +37,20 @@ def replay(trials):
     return finding_of
 
 
-@pytest.mark.parametrize("number", range(SETUPS))
-def test_the_stories_of_a_drawn_setup_pass(trials, number):
+def assert_stories_pass(trials, setup, own_seed):
     """No clock ends the stories, so a slow host plays as many as a fast host."""
-    own_seed = f"{seed()} {number}"
-    setup = draws.example(draws.setups(), own_seed)
     report = ask(trials, setup, seed=own_seed, limit_s=math.inf)
     if report["refusal"]:
         pytest.skip(f"vLLM refuses the flags: {report['refusal']:.200}")
     if report["finding"]:
         pytest.fail(tell(report["finding"], setup, twin=None), pytrace=False)
     assert report["counts"]["total: stories"] > 0
+
+
+@pytest.mark.parametrize("number", range(SETUPS))
+def test_the_stories_of_a_drawn_setup_pass(trials, number):
+    own_seed = f"{seed()} {number}"
+    assert_stories_pass(trials, draws.example(draws.setups(), own_seed), own_seed)
 
 
 @pytest.mark.parametrize("tier", [*draws.TIERS, None])
@@ -108,3 +111,48 @@ def test_a_block_that_is_reused_under_its_step_is_noticed(trials, role, twin, wo
     finding = hit_behind_a_stop(trials, role, twin)["finding"]
     assert finding is not None
     assert words in finding["details"]
+
+
+LLAMA = {"model": "Llama 3.1 70B", "ranks": 1}
+WRITE_BACKS = {
+    "adapters on two ranks": {
+        "deployment": LLAMA | {"ranks": 2},
+        "flags": {"enable_lora": True, "async_scheduling": False},
+    },
+    "drafts and answers": {
+        "deployment": {"model": "DeepSeek V3", "ranks": 1, "draft": "mtp", "draft_tokens": 2},
+        "settings": {"save_decode_cache": True},
+    },
+}
+TROUBLES = {
+    "requests: preempted": {"preempted_after": 2},
+    "aborts: RUNNING": {"aborted": "prefill"},
+    "incidents: full cache": {"incident": "full cache", "incident_at": "prefill"},
+    "calls: reset running": {"calls": ["reset/running"], "calls_at": "prefill"},
+    "sleeps: level 1": {"calls": ["sleep/1/keep/all", "wait"], "calls_at": "prefill"},
+    "calls: reload first": {"calls": ["reload/first"], "calls_at": "prefill"},
+}
+"""By the count that shows that the trouble has happened."""
+
+
+@pytest.mark.parametrize("name", WRITE_BACKS)
+def test_blocks_are_written_back_and_loaded_beside_and_after_each_trouble(trials, name):
+    setup = draws.with_write_back(Setup.parse(WRITE_BACKS[name] | {"trains": True}))
+    usual = {"adds": 250, "answer": 12, "accepts": [2, 0], "adapter": int("enable_lora" in setup.flags)}
+    story = []
+    for trouble in TROUBLES.values():
+        # The first turn is written back during the trouble. The other engine then continues the third turn.
+        hit = {"parent": len(story) + 2, "keeps": 262, "adds": 1, "answer": 1, "engine": 1, "empties": "vllm"}
+        story += [usual, usual | {"churn": 0} | trouble, usual, usual | hit]
+    report = ask(trials, setup, story=story)
+    assert report["refusal"] is None
+    assert report["finding"] is None, tell(report["finding"], setup, twin=None)
+    counts = report["counts"]
+    assert counts.keys() >= TROUBLES.keys()
+    assert counts["hits: demanded by the reference"] == len(TROUBLES)
+    assert counts["write-back: blocks loaded later"] >= 3 * len(TROUBLES)
+
+
+def test_the_stories_of_a_drawn_setup_with_write_back_pass(trials):
+    own_seed = f"{seed()} write-back"
+    assert_stories_pass(trials, draws.example(draws.write_back_setups(), own_seed), own_seed)

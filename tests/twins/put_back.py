@@ -10,12 +10,15 @@ from kvledger.protocol import NO_BLOCK
 from kvledger.protocol.grades import UNKNOWN_WEIGHTS, WeightGrades
 from kvledger.protocol.marks import Marks
 from kvledger.scheduler.answer_windows import AnswerWindows
+from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
+from kvledger.scheduler.deferred import DeferredSaves
 from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.scheduler.weights import Weights
+from kvledger.scheduler.write_back import WriteBack
 from kvledger.vllm_glue import writes
 from kvledger.vllm_glue.engine import Engine
 from kvledger.worker.memory.nan_check import NanCheck
@@ -203,6 +206,36 @@ def saved_nan():
     return mock.patch.object(NanCheck, "rows_with_nan", return_value=[])
 
 
+def unpinned_write_back():
+    """vLLM can allocate the blocks of a write-back before the ranks have copied them."""
+    pin, release = Blocks.pin, Blocks.release
+    unpinned = set()
+
+    def pin_only_used(self, jobs, **options):
+        unpinned.update((self, job.job_id) for job in jobs if not self.pool.blocks[job.block_ids[0]].ref_cnt)
+        pin(self, [job for job in jobs if (self, job.job_id) not in unpinned], **options)
+
+    def release_only_pinned(self, released):
+        release(self, [one for one in released if (self, one.job_id) not in unpinned])
+
+    return mock.patch.multiple(Blocks, pin=pin_only_used, release=release_only_pinned)
+
+
+@contextlib.contextmanager
+def stale_note():
+    """A deferred save survives the allocation of its block, and nobody compares the block's hash."""
+    with (
+        mock.patch.object(DeferredSaves, "drop", return_value=0),
+        mock.patch.object(DeferredSaves, "origin", lambda self, block_id: self._origins.get(block_id)),
+    ):
+        yield
+
+
+def never_written_back():
+    """A deferred save never happens."""
+    return mock.patch.object(WriteBack, "emit", return_value=[])
+
+
 def taken_back_step():
     """A block counts as computed although vLLM has preempted its request before the step."""
     return mock.patch.object(Marks, "take_back")
@@ -257,6 +290,9 @@ TWINS = {
         no_look_before_step,
         read_in_sleep,
         saved_nan,
+        unpinned_write_back,
+        stale_note,
+        never_written_back,
         taken_back_step,
         failed_step,
         only_cached_windows,
