@@ -42,7 +42,7 @@ class World:
             fleet._settings(fleet.Case(side="kvledger", model="llama", blocks=0, engines=1), cluster.metrics_port, "")
             | settings
         )
-        engine = ReplayEngine("kvledger", [document(0, 1.5)], Scaled(MODELS["llama"]), lambda _: None, **settings)
+        engine = ReplayEngine("kvledger", [document(0, 4)], Scaled(MODELS["llama"]), lambda _: None, **settings)
         self.engine = stack.enter_context(closing(engine))
         self.background = stack.enter_context(watching([engine], self.clock, cluster))
 

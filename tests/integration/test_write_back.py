@@ -154,3 +154,15 @@ def test_an_engine_that_cannot_save_later_says_so_and_writes_through(start, capl
     engine.serve("first", [*PROMPT, 1])
     assert stored(engine, "first") == list(range(5))
     assert caplog.text.count("write_policy = 'write_back' has no effect") == 1
+
+
+def test_a_save_gives_its_blocks_back_if_a_hung_store_keeps_the_staging_memory(start):
+    patient = dict.fromkeys(("silence_timeout_s", "stall_timeout_s", "transfer_timeout_s"), 4 * HANG_S)
+    engine = start(staging_bytes=1024, max_batch_bytes=256, **patient)
+    held = hold(engine.clients["rank0"], "exists")
+    for number in range(14):
+        engine.run(engine.add(str(number), [number, *PROMPT], max_tokens=1).is_finished)
+        engine.run(lambda: engine.connector.snapshot()["blocks_pinned"] == 0)
+    assert engine.connector.snapshot()["store_jobs"]["unavailable"] > 0
+    held.open()
+    engine.assert_right()
