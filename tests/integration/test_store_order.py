@@ -1,5 +1,6 @@
 """The store's memory loses a long prompt's last blocks. The master is real and has its default lease, on a simulated clock."""
 
+import shutil
 from contextlib import ExitStack, closing
 from functools import partial
 from unittest import mock
@@ -18,6 +19,7 @@ from kvledger.assembly import Parts
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.times import LEASE_S
 from tests.support.limits import HANG_S
+from tests.support.programs import missing
 
 STORE_BYTES = 16 << 20
 HOLDS = int(0.835 * STORE_BYTES / 8192)
@@ -69,14 +71,20 @@ class World:
 
 @pytest.fixture
 def start():
+    if shutil.which("gcc") is None:
+        missing("the master's simulated clock needs gcc")
     with ExitStack() as stack:
         yield partial(World, stack)
 
 
-@pytest.mark.parametrize(("step_s", "mode"), [(0, "staged"), (4, "staged"), (0, "direct")])
-def test_a_prompt_that_is_larger_than_the_store_hits_as_far_as_the_store_holds_it(start, step_s, mode):
+@pytest.mark.parametrize(
+    ("step_s", "settings"),
+    [(0, {}), (4, {}), (0, {"transfer_mode": "direct", "max_pinned_blocks": HOLDS})],
+    ids=["fast", "slow", "direct"],
+)
+def test_a_prompt_that_is_larger_than_the_store_hits_as_far_as_the_store_holds_it(start, step_s, settings):
     """With slow steps, the save outlasts a lease."""
-    world, prompt = start(transfer_mode=mode), document(1, 1.2)
+    world, prompt = start(**settings), document(1, 1.2)
     world.serve(prompt, step_s=step_s, pause_s=1)
     assert world.serve(prompt) >= HOLDS - SLACK
     assert world.serve(prompt) >= HOLDS - SLACK
