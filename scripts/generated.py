@@ -92,6 +92,7 @@ WRITE_BACK_REPLAYS = (
     ("agents, random", "replay", "llama"),
     ("chats, sticky", "chat_sessions/replay", "llama"),
     ("chats, random", "chats/replay", "llama"),
+    ("chats, random, eight engines", "eight_engines/replay", "llama"),
     ("agents, sticky", "sessions/replay", "kimi-k3"),
 )
 
