@@ -126,3 +126,17 @@ def test_a_short_prompt_adds_no_call_and_a_long_prompt_one_for_each_segment(star
     of_long = world.calls() - before - of_short
     assert of_short <= 2  # the lookup, and the rank's question before its put
     assert of_long == of_short + 2
+
+
+def test_an_engine_that_cannot_start_the_renewals_still_saves_and_hits(start):
+    world, prompt = start(), document(1, 0.6)
+    side = world.engine.connector.scheduler_side
+    tally = Tally()
+    with mock.patch.object(
+        side.store_order.renewals._rounds, "put", side_effect=RuntimeError("can't start new thread")
+    ):
+        for _ in range(2):
+            world.engine.serve([prompt], tally)
+            world.engine.forget()
+    assert tally.hits == len(prompt.blocks)
+    assert "bug in the renewal of long prompts" in side.snapshot()["faults"]

@@ -51,11 +51,16 @@ class StoreOrder:
         """None for a prompt that gets no leases."""
         self._jobs: dict[int, _Prompt] = {}
         self._used = Recent()
+        self._contained = context.faults.contained("the renewal of long prompts")
 
     def follow(self, admission: Admission, emission: Emission, limit: int) -> bool:
         """The admission has offered its blocks, of which it may store `limit`. Returns `Job.leases` for the emitted job."""
-        if limit < self._segment_blocks:
-            return False
+        if limit >= self._segment_blocks:
+            with self._contained:
+                return self._follow(admission, emission, limit)
+        return False
+
+    def _follow(self, admission: Admission, emission: Emission, limit: int) -> bool:
         if admission not in self._prompts:
             self._prompts[admission] = self._begin(admission, limit)
         prompt = self._prompts[admission]
@@ -107,10 +112,12 @@ class StoreOrder:
 
     def _end_if_done(self, prompt: _Prompt) -> None:
         if prompt.is_offered and not prompt.open_jobs and (prompt.is_held or not self._is_overrun(prompt.segments)):
-            self.renewals.finish(prompt, prompt.segments)
+            with self._contained:
+                self.renewals.finish(prompt, prompt.segments)
 
     def close(self, timeout_s: float) -> None:
         """An engine inside a program may end before it has heard of its last saves."""
-        for prompt in dict.fromkeys(self._jobs.values()):
-            self.renewals.finish(prompt, prompt.segments)
-        self.renewals.close(timeout_s)
+        with self._contained:
+            for prompt in dict.fromkeys(self._jobs.values()):
+                self.renewals.finish(prompt, prompt.segments)
+            self.renewals.close(timeout_s)
