@@ -9,8 +9,11 @@ Z3_STEPS = 20_000_000
 """The most that z3 does for one query and seed, in its own units (`rlimit`): some seconds."""
 CVC5_STEPS_TOGETHER, CVC5_STEPS = 20_000, 1_000_000
 """The same for cvc5 (`rlimit-per`): for one of many queries with the same hypotheses, and for one alone."""
-CVC5_MS = 120_000
-"""Some of cvc5's steps take minutes: none of its answers comes later than this."""
+CVC5_MS = 300_000
+"""Some of cvc5's steps take minutes: none of its answers comes later than this.
+
+This is wall time. The hardest obligation takes 11 s alone, and over ten times as long beside the other tests of CI.
+"""
 SEEDS = (0, 1)
 
 
