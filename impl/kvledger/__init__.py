@@ -3,6 +3,6 @@
 from kvledger import _moved
 
 __all__ = ["__version__"]
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 _moved.install()
