@@ -159,7 +159,7 @@ def gains() -> str:
         f"with Kimi K3. Llama has only full attention, and gains nothing by default: {lead_over_in_tree('llama')}. "
         "With sticky routing and a small store, [write-back](docs/guides/storage.md#write-back) helps such a model.\n"
         "- **Faster hits on a busy engine,** because a later prefill does not overtake them. "
-        "On [a simulated GPU](docs/reference/comparison.md#the-first-token-of-a-hit), a hit's first token takes "
+        "On [a simulated GPU](docs/reference/comparison.md#time-to-first-token), a hit's first token takes "
         f"{busy['kvledger']['typical']:,.0f} ms on average, and {busy['in-tree']['typical']:,.0f} ms with the in-tree connector. "
         "On [an idle CPU engine](bench/results/result.md#real-engines), the two connectors are close: "
         f"{idle['kvledger']:,.0f} ms and {idle['in_tree']:,.0f} ms for 8,192 tokens, whose prefill takes {idle['raw']:,.0f} ms.\n"

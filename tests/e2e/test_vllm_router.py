@@ -152,7 +152,7 @@ def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
 
 
 def test_nixl_hands_a_prompt_to_decode_and_prefill_finds_prompt_and_answer_in_the_store(site):
-    *engine_commands, router_command = commands("## Prefill and decode")
+    *engine_commands, router_command = commands("## Disaggregated prefill")
     ports = dict(zip(("8001", "8002", "5601", "5602"), free_ports(4), strict=True))
     path = os.pathsep.join(filter(None, [str(folder_with(NIXL)), os.environ.get("PYTHONPATH")]))
     prefill, decode = (site.engine(command, ports, "store", PYTHONPATH=path) for command in engine_commands)

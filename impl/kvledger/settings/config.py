@@ -267,7 +267,7 @@ class Settings:
         config_values.choice("auto", "staged", "direct"),
         "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but checks less and has not run "
         "on a GPU. An engine with a disk tier or two stores is always staged. With RDMA, set `staged` to [share hits "
-        "with engines that use TCP](docs/reference/sharing.md#other-tensor-parallel-sizes).",
+        "with engines that use TCP](docs/reference/sharing.md#different-tensor-parallel-sizes).",
     )
     shared_memory: bool = _setting(
         True,
@@ -487,7 +487,7 @@ class Settings:
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The directory for [event recordings](docs/reference/commands.md#event-recordings). Set it only to investigate "
+        "The directory for [event recordings](docs/reference/commands.md#event-traces). Set it only to investigate "
         "a bug.",
     )
     old_master_address: str | None = None

@@ -29,7 +29,7 @@ _OF_EACH_HOST = "local_hostname"
 _PROGRAM = secrets.token_hex(8)
 _USE_A_MASTER = (
     "start a Mooncake master that all hosts reach, and set MOONCAKE_MASTER=HOST:PORT on each host "
-    "(docs/guides/hosts.md#start-it)"
+    "(docs/guides/hosts.md#start-the-store)"
 )
 
 
@@ -90,7 +90,7 @@ def _how_to_join(own: Joined, rank: Joined) -> str:
     if not (own.is_local and rank.is_local):
         return (
             "only one of them has the master's address: set MOONCAKE_MASTER=HOST:PORT on each host, or write "
-            '"master_server_address" into kv_connector_extra_config (docs/guides/hosts.md#start-it)'
+            '"master_server_address" into kv_connector_extra_config (docs/guides/hosts.md#start-the-store)'
         )
     if own.place.network != rank.place.network:
         return f"a local store serves one host, so {_USE_A_MASTER}"
