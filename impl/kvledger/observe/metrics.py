@@ -61,8 +61,8 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 INFO = _metric(
     Type.GAUGE,
     "info",
-    "The value is always 1. Engines on one store share hits if their key_prefix and hash_seed are equal. The "
-    "secrets are shown as fingerprints",
+    "Always 1. Engines on one store share the cache if they have the same key_prefix and hash_seed. Secrets are shown "
+    "as fingerprints",
     "namespace",
     "version",
     "hash_seed",
@@ -70,21 +70,23 @@ INFO = _metric(
     "secret",
     "old_secret",
 )
-ALONE = _metric(Type.GAUGE, "alone", "1 while the engine has private keys and shares no hits; its log says why")
+ALONE = _metric(
+    Type.GAUGE, "alone", "1 while the engine is isolated and shares no KV with other engines. Its log says why"
+)
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until saves have copied them")
-PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "The most KV blocks that saves may pin")
+PINNED_LIMIT = _metric(Type.GAUGE, "pinned_blocks_limit", "Maximum number of KV blocks that saves may pin")
 OPEN_JOBS = _metric(Type.GAUGE, "open_jobs", "Saves (kind store) and loads (kind load) in flight", "kind")
 OLDEST_JOB = _metric(
-    Type.GAUGE, "oldest_job_age_seconds", "Age of the oldest save or load in flight; 0 without one", "kind"
+    Type.GAUGE, "oldest_job_age_seconds", "Age of the oldest save or load in flight, or 0 if there is none", "kind"
 )
-RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks whose save will be tried again")
+RETRY = _metric(Type.GAUGE, "retry_blocks", "KV blocks whose save will be retried")
 MUTED = _metric(
     Type.GAUGE,
     "muted",
-    "1 while the engine has stopped saving, because the local prefix cache may hold wrong KV",
+    "1 while the engine has stopped saving because the local prefix cache may hold wrong KV",
 )
 JOBS = _metric(
-    Type.COUNTER, "jobs_total", "Finished saves and loads, by the worst result among the ranks", "kind", "result"
+    Type.COUNTER, "jobs_total", "Finished saves and loads, by the worst result on any rank", "kind", "result"
 )
 JOB_TIME = _metric(
     Type.HISTOGRAM, "job_seconds", "Time from the start of a save or load until its last rank has finished", "kind"
@@ -93,83 +95,94 @@ DECLINED = _metric(Type.COUNTER, "declined_total", "Blocks whose save was skippe
 WRITE_BACK = _metric(
     Type.COUNTER,
     "write_back_blocks_total",
-    "Blocks whose save write-back had deferred: saved, lost (evicted before a save succeeded), or cleared (by a cache "
-    "reset, a sleep or new weights)",
+    "Blocks that write-back deferred, by outcome: saved, lost (evicted before a save succeeded), or cleared (by a "
+    "cache reset, a sleep or new weights)",
     "result",
 )
 LEASE_CALLS = _metric(
-    Type.COUNTER, "lease_calls_total", "Calls to the master that protect the beginnings of long prompts", "rank"
+    Type.COUNTER,
+    "lease_calls_total",
+    "Calls to the master that protect the first blocks of long prompts from eviction",
+    "rank",
 )
 LOOKUPS = _metric(
-    Type.COUNTER, "lookups_total", "Lookups by their result. Every result except answered is a miss", "result"
+    Type.COUNTER, "lookups_total", "Lookups by result. Any result other than answered counts as a miss", "result"
 )
 UPGRADE_BLOCKS = _metric(
     Type.COUNTER,
     "upgrade_blocks_total",
-    "Blocks loaded from the old or the new store, while you replace a store",
+    "Blocks loaded from the old or the new store while you are replacing a store",
     "source",
 )
 FORMAT_1_BLOCKS = _metric(
-    Type.COUNTER, "old_format_blocks_total", "Loaded blocks of format 1, which kvledger cannot check"
+    Type.COUNTER, "old_format_blocks_total", "Loaded blocks in format 1, which kvledger cannot verify"
 )
 OLD_SECRET_BLOCKS = _metric(
-    Type.COUNTER, "old_secret_blocks_total", "Loaded blocks that only the old secret of secret_file could decrypt"
+    Type.COUNTER,
+    "old_secret_blocks_total",
+    "Loaded blocks that could be decrypted only with the old secret in secret_file",
 )
 LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Latency of lookups, including those that timed out")
 LOOKUP_TOKENS = _metric(
     Type.COUNTER,
     "lookup_tokens_total",
-    "Tokens that were looked up: hit, declined (stored, but prefilled), miss or no_answer. The share of hit is the "
-    "store's hit rate",
+    "Tokens looked up, by result: hit, declined (stored, but recomputed), miss or no_answer. The fraction with result "
+    "hit is the store's hit rate",
     "result",
 )
 HITS_DECLINED = _metric(
-    Type.COUNTER, "hits_declined_total", "Requests that prefilled blocks although the store had them"
+    Type.COUNTER, "hits_declined_total", "Requests that recomputed blocks even though the store had them"
 )
 HIT_TOKENS = _metric(
     Type.COUNTER,
     "hit_tokens_total",
-    "Tokens that skipped prefill: from own_cache (the local prefix cache), store_memory, store_disk or store_unknown",
+    "Tokens that skipped prefill, by source: own_cache (the local prefix cache), store_memory, store_disk or "
+    "store_unknown",
     "source",
 )
 COMPUTE_SAVED = _metric(
     Type.COUNTER,
     "compute_saved_seconds_total",
-    "Estimate of the prefill time that hits from the store have saved",
+    "Estimated prefill time saved by hits from the store",
 )
 SUPERSEDED = _metric(
     Type.COUNTER,
     "superseded_objects_total",
-    "Objects with a conversation's old Mamba states or sliding windows that were removed from memory, or marked for "
-    "earlier eviction from the disk tier",
+    "Objects with a conversation's superseded Mamba states or sliding windows that were removed from memory or marked "
+    "for early eviction from the disk tier",
     "tier",
 )
 
 # -- the whole store: each of its engines reports the same figures -----------------
 
-STORE_USED = _metric(Type.GAUGE, "store_used_bytes", "Bytes in the whole store's memory or disk tier", "store", "tier")
-STORE_CAPACITY = _metric(Type.GAUGE, "store_capacity_bytes", "Bytes that the whole store can hold", "store", "tier")
+STORE_USED = _metric(
+    Type.GAUGE, "store_used_bytes", "Bytes in use in the whole store's memory or disk tier", "store", "tier"
+)
+STORE_CAPACITY = _metric(Type.GAUGE, "store_capacity_bytes", "Capacity of the whole store in bytes", "store", "tier")
 STORE_EVICTS = _metric(
     Type.GAUGE,
     "store_evicted_bytes_per_second",
-    "Evictions from the whole store's memory, over the last minute",
+    "Rate of eviction from the whole store's memory over the last minute",
     "store",
 )
 DISK_EVICTED_AGE = _metric(
     Type.GAUGE,
     "disk_evicted_age_seconds",
-    "Idle time of the file that the disk tier's LRU evicted last. Superseded states do not count. Absent before the "
-    "first eviction",
+    "How long the file that the disk tier's LRU evicted last had gone unused, ignoring superseded states. Absent "
+    "until the first eviction",
     "store",
 )
 DISK_WRITES = _metric(
     Type.GAUGE,
     "disk_written_bytes_per_day",
-    "Writes of all engines to the disk tier, over the last day or since this engine's start",
+    "Rate at which all engines write to the disk tier, over the last day or since this engine started",
     "store",
 )
 STORE_READ_AT = _metric(
-    Type.GAUGE, "store_read_timestamp_seconds", "When the engine read the store's figures from the master", "store"
+    Type.GAUGE,
+    "store_read_timestamp_seconds",
+    "When the engine last read the store's statistics from the master",
+    "store",
 )
 
 # -- ranks: what goes to the store and comes back ---------------------------------
@@ -177,7 +190,7 @@ STORE_READ_AT = _metric(
 RANK_JOBS = _metric(
     Type.GAUGE,
     "rank_jobs",
-    "Jobs on a rank: queued, running, copied (the blocks are free) or quarantined",
+    "Jobs on a rank, by state: queued, running, copied (the blocks are free again) or quarantined",
     "rank",
     "kind",
     "state",
@@ -185,7 +198,7 @@ RANK_JOBS = _metric(
 QUARANTINED = _metric(
     Type.GAUGE,
     "quarantined_blocks",
-    "Blocks that stay reserved because a failed transfer may still use their memory",
+    "Blocks that stay reserved because a failed transfer may still access their memory",
     "rank",
     "memory",
 )
@@ -193,11 +206,11 @@ CALL_TIME = _metric(Type.HISTOGRAM, "store_call_seconds", "Latency of calls to t
 OBJECTS = _metric(
     Type.COUNTER, "objects_total", "Objects in calls to the store, by result code", "rank", "operation", "code"
 )
-BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes that were saved or loaded", "rank", "operation")
+BYTES = _metric(Type.COUNTER, "bytes_total", "Bytes saved or loaded", "rank", "operation")
 SAVED_BYTES = _metric(
     Type.COUNTER,
     "saved_bytes_total",
-    "Saved bytes by content: attention (full attention), or state (Mamba states and sliding windows)",
+    "Bytes saved, by content: attention (full attention) or state (Mamba states and sliding windows)",
     "rank",
     "content",
 )
@@ -206,7 +219,7 @@ LOADS = ("get", "read_file")
 SHARED_BYTES = _metric(
     Type.COUNTER,
     "shared_memory_bytes_total",
-    "Saved or loaded bytes that went through shared memory",
+    "Bytes saved or loaded through shared memory",
     "rank",
     "operation",
 )
@@ -216,20 +229,24 @@ SHARED_BYTES = _metric(
 LANE_UP = _metric(
     Type.GAUGE,
     "lane_up",
-    "1 while this thread for saves, loads or lookups works. At 0, its jobs are dropped",
+    "1 while this thread for saves, loads or lookups is working. While it is 0, its jobs are dropped",
     "rank",
     "lane",
 )
 BREAKER_OPEN = _metric(
-    Type.GAUGE, "breaker_open", "1 while the store is unavailable for these calls", "rank", "breaker"
+    Type.GAUGE,
+    "breaker_open",
+    "1 while the circuit breaker is open, so that the engine treats the store as unavailable for these calls",
+    "rank",
+    "breaker",
 )
 STORE_JOINED = _metric(
-    Type.GAUGE, "store_joined", "0 until an engine that started without its store has joined it", "rank"
+    Type.GAUGE, "store_joined", "0 if the engine started without its store and has not joined it yet", "rank"
 )
 FAULTS = _metric(
     Type.COUNTER,
     "faults_total",
-    "Failures that the engine has survived, by the first words of their log line",
+    "Recoverable errors (faults), by the first words of their log line",
     "rank",
     "fault",
 )

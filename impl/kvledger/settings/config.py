@@ -53,104 +53,105 @@ class Settings:
         None,
         config_values.optional(config_values.master_addresses),
         "The address of your own Mooncake master: `host:port`, `etcd://…`, `k8s://…` or `redis://…`. Set it to share "
-        "hits between hosts. Without it, the engine uses the local store. While you replace a store, give both "
-        "addresses as `OLD to NEW`.",
+        "the cache between hosts. If it is not set, the engine uses the local store. While you are replacing a store, "
+        "give both addresses as `OLD to NEW`.",
     )
     start_without_store: bool = _setting(
         False,
         config_values.flag,
-        "Lets the engine start while its master is down, and join the store later. It has no effect with direct "
+        "Lets the engine start while its master is down and join the store later. It has no effect with direct "
         "transfers.",
     )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE,
         config_values.metadata_server,
-        "The server through which Mooncake's clients find each other. The default needs no server.",
+        "The server that Mooncake's clients use to find each other. The default needs no server.",
     )
     protocol: str = _setting(
         "tcp",
         config_values.choice(*PROTOCOLS),
-        "Mooncake's transport, such as `tcp`, `rdma` or `efa`. Use the same value on engines and memory owners. The "
-        "in-tree connector defaults to `rdma` instead.",
+        "Mooncake's transport, such as `tcp`, `rdma` or `efa`. Use the same value on engines and storage nodes. Note "
+        "that the in-tree connector defaults to `rdma`.",
     )
     device_name: str = _setting(
         "",
         config_values.text,
-        "The RDMA devices, separated by commas. Set it if Mooncake chooses the wrong devices.",
+        "A comma-separated list of RDMA devices. Set it if Mooncake picks the wrong ones.",
     )
     device_name_per_gpu: tuple[str, ...] | None = _setting(
         None,
         config_values.optional(config_values.device_names),
-        "A JSON list with the RDMA devices of each physical GPU. Use it instead of `device_name` if each GPU has its "
-        "own card.",
+        "A JSON list of the RDMA devices for each physical GPU. Use it instead of `device_name` if each GPU has its "
+        "own network card.",
     )
     mode: Literal["embedded", "standalone-store"] = _setting(
         "embedded",
         config_values.choice("embedded", "standalone-store"),
-        "Decides whether the engine gives memory to your master. With `embedded`, each rank gives "
-        "`global_segment_size`, and the KV there is lost when the engine stops. Choose `standalone-store` if `kvledger "
-        "store` gives the memory. A `global_segment_size` of 0 selects that mode, too.",
+        "Whether the engine contributes memory to your own master. With `embedded`, each rank contributes "
+        "`global_segment_size`, and the KV in that memory is lost when the engine stops. Choose `standalone-store` if "
+        "`kvledger store` provides the memory. Setting `global_segment_size` to 0 also selects `standalone-store`.",
     )
     global_segment_size: int = _setting(
         4 * _GIB,
         config_values.size_or_auto,
-        "The memory of the local store. Raise it if evictions lower the hit rate. With `auto`, the store grows to hold "
-        "three times the engine's KV cache, if the host has that memory. With your own master, this is the memory that "
-        "each `kvledger store` or rank gives (see `mode`), and `auto` is refused.",
+        "How much memory the local store has. Raise it if evictions are lowering the hit rate. With `auto`, the store "
+        "grows to hold three times the engine's KV cache, if the host has enough memory. With your own master, this "
+        "is the memory that each `kvledger store` process or each rank contributes (see `mode`), and `auto` is not "
+        "allowed.",
     )
     local_buffer_size: int = _setting(
         512 * _MIB,
         config_values.size(),
-        "The buffer through which a rank reads from Mooncake's SSD tier. If the engine finds no such tier at its "
-        "start, the rank allocates this memory only when reads need it. Set it explicitly if the master has "
+        "The size of the buffer that a rank uses to read from Mooncake's SSD tier. If the engine finds no SSD tier at "
+        "startup, the rank allocates the buffer only once a read needs it. Set it explicitly if the master runs with "
         "`--root_fs_dir`.",
     )
     disk_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "Turns on [the disk tier](docs/guides/storage.md#the-disk-tier) in this directory. Set it for a cache that is "
-        "larger than memory and survives a reboot.",
+        "Enables [the disk tier](docs/guides/storage.md#the-disk-tier) in this directory. Set it to get a cache that "
+        "is larger than memory and survives a reboot.",
     )
     inherit_disk_dir: bool = _setting(
         True,
         config_values.flag,
-        "Lets an engine without `disk_dir` use the disk tier of the engine or `kvledger store` that started its local "
-        "store. Turn it off for an engine whose KV must not reach that disk.",
+        "If the engine has no `disk_dir`, lets it use the disk tier of whichever engine or `kvledger store` started "
+        "its local store. Turn it off for an engine whose KV must not be written to that disk.",
     )
     ssd_tier_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "The directory in which `kvledger store` keeps Mooncake's SSD tier for your own master. The default is that "
-        "command's `disk_dir`. Use it if the engines cannot mount a common volume.",
+        "The directory in which `kvledger store` keeps Mooncake's SSD tier when you run your own master. It defaults "
+        "to that command's `disk_dir`. Use the SSD tier if the engines cannot mount a shared volume.",
     )
     disk_size: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=16 * _MIB)),
-        "The size limit of the disk tier, or of Mooncake's SSD tier. The default is half of the free space, but at "
-        "most 256 GiB.",
+        "The size limit of the disk tier, or of Mooncake's SSD tier. It defaults to half of the free space, up to 256 "
+        "GiB.",
     )
     enable_offload: bool = _setting(
         False,
         config_values.flag,
-        "Turns on Mooncake's SSD tier in this process. You need it only if you configure that tier with "
+        "Enables Mooncake's SSD tier in this process. You need it only if you configure that tier through "
         "`MOONCAKE_OFFLOAD_*`.",
     )
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
-        "The Mooncake tenant that owns the objects. Set it if the master has `--enable_multi_tenants`.",
+        "The Mooncake tenant that owns the objects. Set it for a multi-tenant master (`--enable_multi_tenants`).",
     )
     local_hostname: str | None = _setting(
         None,
         config_values.optional(config_values.hostname),
-        "The address at which other hosts reach this host. Set it if kvledger chooses the wrong network interface.",
+        "The address that other hosts use to reach this one. Set it if kvledger picks the wrong network interface.",
     )
     # Behaviour: names of the in-tree connector's extra config.
     lookup_async: bool = _setting(
         True,
         config_values.flag,
-        "Lets running requests go on while a request waits for its lookup. With `false`, the scheduler waits for each "
-        "lookup.",
+        "Lets running requests continue while a new request waits for its lookup. With `false`, the scheduler blocks "
+        "on each lookup.",
     )
     enable_lookup: bool = _setting(
         True,
@@ -160,279 +161,287 @@ class Settings:
     save_decode_cache: bool = _setting(
         False,
         config_values.flag,
-        "Also saves the KV of generated tokens. Turn it on if the next turn of a chat may reach another engine.",
+        "Saves the KV of generated tokens as well as that of prompts. Turn it on if the next turn of a chat may go to "
+        "a different engine.",
     )
     write_policy: Literal["write_through", "write_back"] = _setting(
         "write_through",
         config_values.choice("write_through", "write_back"),
-        "When a block is saved: as soon as it is computed, or shortly before vLLM evicts it. Choose "
-        "[`write_back`](docs/guides/storage.md#write-back) if routing "
-        "is sticky, and the store is at most about twice as large as all GPUs' KV caches.",
+        "When a block is saved: as soon as it is computed (`write_through`), or shortly before vLLM evicts it "
+        "([`write_back`](docs/guides/storage.md#write-back)). Choose `write_back` if you use sticky routing and the "
+        "store is no more than about twice the size of all GPUs' KV caches combined.",
     )
     cache_prefix: str = _setting(
         "",
         config_values.text,
-        "A text that becomes part of each key. Engines with different prefixes share no hits, so it separates "
-        "deployments on one store.",
+        "A string that becomes part of every key. Engines with different prefixes share no KV, so you can use it to "
+        "keep deployments apart on one store.",
     )
     preferred_segment: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The memory owner (`host:port`) that gets this engine's saves as long as it has room.",
+        "The storage node (`host:port`) that receives this engine's saves as long as it has room.",
     )
     # kvledger's own.
     weights_version: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "Your own name for the weights, which becomes part of the namespace. Set it if neither files nor a commit "
-        "identify the weights, as on S3. Change it whenever the weights change.",
+        "Your own name for the weights, which becomes part of the namespace. Set it if kvledger can identify the "
+        "weights neither by their files nor by a commit, as on S3. Change it whenever the weights change.",
     )
     training_run: str = _setting(
         "",
         config_values.text,
-        "A unique name for one training run. After a weight update, only engines of the same run share hits, and a "
-        "weight version that follows a reset identifies the weights. Set it if kvledger cannot read the weights.",
+        "A unique name for a training run. After a weight update, only engines in the same run share the cache, and "
+        "the weights are identified by the weight version that you give vLLM after a cache reset. Set it if kvledger "
+        "cannot read the weights.",
     )
     fixed_weights: bool = _setting(
         False,
         config_values.flag,
-        "Your promise that nothing changes the model of the running engine. The engine then keeps its keys after a "
-        "pause, a sleep, a cache reset or an unknown call to its ranks, without reading the weights. Turn it on if such "
-        "calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights), or if reading takes too long.",
+        "Your promise that nothing modifies the running engine's model. The engine then keeps its keys, without "
+        "rereading the weights, after a pause, a sleep, a cache reset or an unknown call to its ranks. Turn it on if "
+        "such calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights), or if reading the "
+        "weights takes too long.",
     )
     read_weights: bool = _setting(
         True,
         config_values.flag,
-        "Lets the engine read its weights at its start, and after each call that may have changed them, to choose the "
-        "right keys. Turn it off if reading takes too long. The engine then gets private keys after such a call.",
+        "Lets the engine choose its keys by reading its weights, at startup and after each call that may have changed "
+        "them. Turn it off if that takes too long. Such a call then isolates the engine.",
     )
     read_only_calls: tuple[str, ...] = _setting(
         (),
         config_values.call_names,
-        "Calls to the ranks that do not change the model, such as a probe. The engine keeps its keys after them, without "
-        "reading its weights. Give names of worker methods, or `module.qualname` of functions, as a JSON list or separated "
-        "by commas. If a listed call does change the model, requests hit wrong KV.",
+        "Calls to the ranks that do not modify the model, such as a probe. After one of them, the engine keeps its "
+        "keys without rereading its weights. List worker methods by name and functions as `module.qualname`, in a "
+        "JSON list or separated by commas. If a listed call does modify the model, requests will hit wrong KV.",
     )
     weights_digest: Literal["sampled", "full"] = _setting(
         "sampled",
         config_values.choice("sampled", "full"),
-        "`sampled` identifies a checkpoint above 256 MiB by samples of each tensor. `full` reads every byte once. "
-        "Choose `full` if checkpoints may differ in only a few values.",
+        "How kvledger fingerprints a checkpoint larger than 256 MiB: `sampled` reads samples of each tensor, and "
+        "`full` reads every byte once. Choose `full` if your checkpoints may differ in only a few values.",
     )
     trust_media_names: bool = _setting(
         False,
         config_values.flag,
-        "Also saves and loads requests whose media the client has named with a `uuid`. Turn it on only if a `uuid` "
-        "never means two different items.",
+        "Lets requests use the store even if the client has identified their media by `uuid`. Turn it on only if a "
+        "`uuid` never refers to two different items.",
     )
     secret_file: str | None = _setting(
         None,
         config_values.secret_path,
-        "The file with [the secret](docs/guides/security.md) that encrypts and authenticates the stored KV. Without a "
-        "secret, anybody who can reach the store or the disk can read and forge KV.",
+        "The file that contains [the secret](docs/guides/security.md) for encrypting and authenticating stored KV. "
+        "Without a secret, anyone who can reach the store or the disk can read and forge KV.",
     )
     integrity: Literal["on", "off", "crc32c"] = _setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "With `on`, the engine checks each loaded object against a checksum. `off` skips the check, and uses separate "
-        "keys. Choose `crc32c` only to load objects that were saved with it; it needs `kvledger[integrity]`.",
+        "With `on`, the engine verifies each loaded object against a checksum. `off` skips the check and uses "
+        "separate keys. Choose `crc32c`, which needs `kvledger[integrity]`, only to load objects that were saved with "
+        "it.",
     )
     read_format_1: bool = _setting(
         True,
         config_values.flag,
-        "Also loads objects of [format 1](docs/internals/formats.md), which the engine cannot check, and saves them "
-        "again with a checksum. Turn it off unless your store has such objects. With `integrity: off`, it is always "
-        "on.",
+        "Lets the engine load objects in [format 1](docs/internals/formats.md), which it cannot verify, and save them "
+        "again with a checksum. Turn it off unless your store contains such objects. With `integrity: off`, it is "
+        "always on.",
     )
     compression: Literal["off", "zstd"] = _setting(
         "off",
         config_values.choice("off", "zstd"),
-        "`zstd` [compresses the stored KV](docs/guides/storage.md#compression) without loss. Turn it on if memory is "
-        "scarcer than CPU time.",
+        "`zstd` [compresses the stored KV](docs/guides/storage.md#compression) losslessly. Turn it on if memory is "
+        "tighter than CPU time.",
     )
     share_tp: Literal["auto", "on", "off"] = _setting(
         "auto",
         config_values.choice("auto", "on", "off"),
-        "With `auto`, engines of different tensor parallel sizes share KV where that is possible. With `on`, an "
-        "engine refuses to start if it cannot share in this way. With `off`, only engines of the same size share KV.",
+        "With `auto`, engines with different tensor parallel sizes share KV wherever possible. With `on`, an engine "
+        "that cannot do so refuses to start. With `off`, only engines with the same size share KV.",
     )
     store_copies_once: bool = _setting(
         True,
         config_values.flag,
-        "Saves a block only once if several ranks hold the same KV, as with MLA. Turn it off if the log says `ranks "
-        "are not copies`.",
+        "Saves a block only once if its KV is replicated across ranks, as with MLA. Turn it off if the log says "
+        "`ranks are not copies`.",
     )
     transfer_mode: Literal["auto", "staged", "direct"] = _setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but checks less and has not run "
-        "on a GPU. An engine with a disk tier or two stores is always staged. With RDMA, set `staged` to [share hits "
-        "with engines that use TCP](docs/reference/sharing.md#different-tensor-parallel-sizes).",
+        "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but has fewer safety checks and "
+        "has not run on a GPU. An engine with a disk tier or two stores always uses staged transfers. With RDMA, set "
+        "`staged` to [share the cache with engines that use "
+        "TCP](docs/reference/sharing.md#different-tensor-parallel-sizes).",
     )
     shared_memory: bool = _setting(
         True,
         config_values.flag,
-        "Lets ranks reach the store on their own host through shared memory. With `false`, they use TCP.",
+        "Lets ranks use shared memory to reach the store on their own host. With `false`, they use TCP.",
     )
     staging_bytes: int = _setting(
         384 * _MIB,
         config_values.size(),
-        "The host memory through which each rank copies KV. One half is for saves and one half for loads, and a rank "
-        "allocates only the halves that it uses. The default grows to hold 8 blocks, and [to 1 GiB with a "
-        "GPU](docs/reference/limits.md#host-memory). Lower it if host memory is scarce.",
+        "The size of the host buffer through which each rank copies KV. Half is for saves and half is for loads, and "
+        "a rank allocates only the halves that it uses. The default grows to hold at least 8 blocks, and [is larger "
+        "with a GPU](docs/reference/limits.md#host-memory). Lower it if you are short of host memory.",
     )
     max_batch_bytes: int = _setting(
         64 * _MIB,
         config_values.size(),
-        "The most bytes in one call to the store. The default grows to hold one block, and to 128 MiB with a GPU. "
-        "Lower it if loads fail with `LEASE_EXPIRED`.",
+        "The maximum number of bytes in one call to the store. The default grows to hold at least one block, and to "
+        "128 MiB with a GPU. Lower it if loads fail with `LEASE_EXPIRED`.",
     )
     max_segments_in_flight: int = _setting(
         1536,
         config_values.count(at_least=1),
-        "The most address ranges that a rank transfers at once. Over TCP, values above 2048 count as 2048. Raise it if "
-        "direct transfers refuse your model.",
+        "The maximum number of address ranges that a rank transfers at once. Over TCP, it is capped at 2048. Raise it "
+        "if kvledger refuses direct transfers for your model.",
     )
     load_threads: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1, at_most=32)),
-        "The number of load threads in each rank, at most 32. The default is 2 to 8, depending on the cores. Raise it "
-        "if loads are slow and cores are idle. With a secret, saves encrypt with as many threads, but at most 4.",
+        "The number of load threads per rank, up to 32. The default is between 2 and 8, depending on the number of "
+        "cores. Raise it if loads are slow while cores are idle. With a secret, saves use the same number of threads "
+        "for encryption, up to 4.",
     )
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "How long a rank retries when a full store refuses its objects. All saves of the rank share this time, and "
-        "successful saves refill it. Raise it if the master evicts slowly.",
+        "How long a rank keeps retrying when a full store rejects its objects. All of the rank's saves draw on this "
+        "time budget, and successful saves replenish it. Raise it if the master is slow to evict.",
     )
     lookup_timeout_s: float = _setting(
         2.0,
         config_values.seconds(),
-        "The timeout of a lookup. Time in which the tiers keep answering does not count. After a timeout, the request "
-        "loads the prefix found so far, and computes the rest. Raise it for a remote or busy master.",
+        "The timeout for a lookup, not counting time during which the tiers keep responding. After a timeout, the "
+        "request loads the prefix found so far and computes the rest. Raise it for a remote or busy master.",
     )
     lookup_wait_s: float = _setting(
         0.01,
         config_values.seconds(may_be_0=True),
-        "How long the scheduler waits for lookups in each step. A later answer delays its request by a step. Raise it "
-        "if lookups usually take slightly longer.",
+        "How long the scheduler waits for lookups in each step. A lookup that takes longer delays its request by a "
+        "step. Raise it if lookups usually take slightly longer than this.",
     )
     lookup_chunk_blocks: int = _setting(
         256,
         config_values.count(at_least=1),
-        "The number of blocks in one lookup call. Raise it if the round trip to the master is long.",
+        "The number of blocks per lookup call. Raise it if the round trip to the master is long.",
     )
     breaker_failures: int = _setting(
         3,
         config_values.count(at_least=1),
-        "After this many failures in a row, or one lookup that times out, the engine treats the store as unavailable. "
-        "Raise it for a lossy network.",
+        "The engine treats the store as unavailable after this many consecutive failures, or after a single lookup "
+        "timeout. Raise it on a lossy network.",
     )
     breaker_open_s: float = _setting(
         5.0,
         config_values.seconds(),
-        "How long the engine skips an unavailable store before it tries again. The time doubles after each failed try, "
-        "up to 30 s.",
+        "How long the engine skips an unavailable store before trying it again. The delay doubles after each failed "
+        "attempt, up to 30 s.",
     )
     max_pinned_fraction: float = _setting(
         DEFAULT_PINNED_FRACTION,
         config_values.number(at_most=1),
-        "The fraction of vLLM's KV blocks that unfinished saves may hold. The engine [adjusts this "
-        "limit](docs/internals/protocol.md#which-blocks-are-saved) to fit a request of full length. The default also "
-        "covers the saves of a few steps. Lower it if saves cause preemptions.",
+        "The fraction of vLLM's KV blocks that unfinished saves may pin. The engine [adjusts this "
+        "limit](docs/internals/protocol.md#which-blocks-are-saved) to allow for a request of maximum length, and with "
+        "the default value, also for the saves of a few steps. Lower it if saves cause preemptions.",
     )
     max_pinned_blocks: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "A strict limit in blocks, which replaces `max_pinned_fraction`.",
+        "A hard limit on the number of pinned blocks, which overrides `max_pinned_fraction`.",
     )
     stall_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "When the KV cache is full, vLLM waits this long for saves to free their blocks. Lower it to let vLLM preempt "
-        "requests sooner.",
+        "How long vLLM waits for saves to release their blocks when the KV cache is full. Lower it to let vLLM "
+        "preempt requests sooner.",
     )
     quarantine_s: float = _setting(
         120.0,
         config_values.seconds(),
-        "How long memory stays unused after a failed transfer, because late bytes could damage other KV. Raise it if "
-        "your network can deliver bytes even later.",
+        "How long memory is left unused after a failed transfer, so that data that arrives late cannot corrupt other "
+        "KV. Raise it if your network can delay data for longer than this.",
     )
     transfer_timeout_s: float = _setting(
         90.0,
         config_values.seconds(),
-        "The timeout of a call to the store. Keep it above Mooncake's own timeout of 60 s.",
+        "The timeout for a call to the store. Keep it above Mooncake's own timeout of 60 s.",
     )
     load_timeout_s: float = _setting(
         60.0,
         config_values.seconds(),
-        "A load fails if neither it nor a load ahead of it has made progress for this long. vLLM then computes the "
-        "tokens. Lower it to limit the TTFT of requests whose loads are stuck.",
+        "A load fails if neither it nor any load ahead of it has made progress for this long, and vLLM then computes "
+        "the tokens instead. Lower it to limit the TTFT of requests whose loads are stuck.",
     )
     silence_timeout_s: float = _setting(
         1.5,
         config_values.seconds(),
-        "A load fails if one call gets no answer for this time, plus 1 s for each 64 MiB. Raise it for a slow disk.",
+        "A load fails if one of its calls gets no response for this long, plus 1 s per 64 MiB. Raise it for a slow "
+        "disk.",
     )
     max_store_attempts: int = _setting(
         3,
         config_values.count(at_least=1),
-        "The most attempts to save one block. Raise it if saves often fail.",
+        "The maximum number of attempts to save a block. Raise it if saves often fail.",
     )
     retry_backoff_s: float = _setting(
         1.0,
         config_values.seconds(),
-        "The wait before the engine retries a failed save.",
+        "How long the engine waits before it retries a failed save.",
     )
     min_load_tokens: int = _setting(
         0,
         config_values.count(at_least=0),
-        "The engine computes a hit with fewer tokens than this. Raise it if short loads take longer than their "
-        "prefill.",
+        "The engine recomputes hits that are shorter than this many tokens instead of loading them. Raise it if short "
+        "loads take longer than their prefill would.",
     )
     decline_slow_loads: bool = _setting(
         True,
         config_values.flag,
-        "Lets the engine compute a hit while loading is slower than computing. Turn it off to load every hit.",
+        "Lets the engine recompute hits for as long as loading them is slower. Turn it off to load every hit.",
     )
     shared_load_wait_s: float = _setting(
         10.0,
         config_values.seconds(may_be_0=True),
-        "How long a request waits for another request that is loading the same prefix. With 0, each request loads the "
-        "prefix itself.",
+        "How long a request waits for another request that is already loading the same prefix. With 0, each request "
+        "loads the prefix itself.",
     )
     hit_wait_s: float = _setting(
         0.3,
         config_values.seconds(may_be_0=True),
-        "About how long a request may wait to let [an earlier request](docs/start/how-it-works.md#on-a-busy-engine) go "
-        "first, which waits for its lookup or its load. Set 0 if only throughput counts.",
+        "Roughly how long a request may be held back so that it does not [overtake an earlier "
+        "request](docs/start/how-it-works.md#on-a-busy-engine) that is waiting for a lookup or a load. Set it to 0 if "
+        "you care only about throughput.",
     )
     max_prefetch_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "How much one engine may [prefetch](docs/internals/tiers.md#prefetching) into the store's memory for its "
-        "waiting requests. The default is a quarter of that memory at the engine's start, but at most the size of the "
-        "KV cache. Lower it if many engines share a small store. Set 0 if the disk is faster than the network to the "
-        "store.",
+        "How much an engine may [prefetch](docs/internals/tiers.md#prefetching) into the store's memory for its "
+        "waiting requests. It defaults to a quarter of the memory that the store has when the engine starts, up to "
+        "the size of the KV cache. Lower it if many engines share a small store. Set it to 0 if the disk is faster "
+        "than the network to the store.",
     )
     max_loads_in_flight: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "The most requests that may load at once. Further requests compute their prompts. Set it if waiting loads hold "
-        "too many KV blocks.",
+        "The maximum number of requests that may load at once. Any further requests compute their prompts instead. "
+        "Set it if waiting loads hold too many KV blocks.",
     )
     max_kept_bytes: int | None = _setting(
         None,
         config_values.optional(config_values.size(at_least=0)),
-        "How much the requests of one engine may protect from eviction with [the option "
-        "`keep`](docs/reference/requests.md). The default is a quarter of `global_segment_size`, or 1 GiB with "
-        "`standalone-store`. Set it if several engines share a store.",
+        "How much KV an engine's requests may protect from eviction with [the `keep` "
+        "option](docs/reference/requests.md#keep). It defaults to a quarter of `global_segment_size`, or to 1 GiB "
+        "with `standalone-store`. Set it if several engines share a store.",
     )
     shutdown_timeout_s: float = _setting(
         10.0,
         config_values.seconds(),
-        "The longest wait for transfers at shutdown. [vLLM's own "
-        "timeouts](docs/guides/troubleshooting.md#when-an-engine-stops) are shorter by default, so raise them first.",
+        "The longest time to wait for transfers at shutdown. [vLLM's own "
+        "timeouts](docs/guides/troubleshooting.md#when-an-engine-stops) are shorter by default, so raise those first.",
     )
     embedded_linger_s: float = _setting(
         1800.0,  # a restart loads the weights before it asks for the store, which takes many minutes for a large model
@@ -443,52 +452,52 @@ class Settings:
     store_owners: int | None = _setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "The number of memory owners among which the local store or `kvledger store` splits its memory, at most 32. "
-        "Raise it if transfers over TCP are slow and cores are idle.",
+        "The number of storage nodes (memory owners) across which the local store or `kvledger store` splits its "
+        "memory, up to 32. Raise it if transfers over TCP are slow while cores are idle.",
     )
     embedded_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The directory for the local store's log, and for the socket of `kvledger store` with your own master. The "
-        "default is `/tmp/kvledger-UID`. Name another directory to get a second local store.",
+        "The directory for the local store's log and, if you run your own master, for the socket of `kvledger store`. "
+        "It defaults to `/tmp/kvledger-UID`. Choose a different directory to get a second local store.",
     )
     master_http: str = _setting(
         "auto",
         config_values.master_http,
-        "The master's HTTP address (`host:port`), or `off`. `auto` finds the local store, and assumes port 9003 for a "
-        "master on port 50051. Set it for any other master. kvledger needs it to report how full the store is, to keep "
-        "a conversation on one host, and to evict superseded states early.",
+        "The master's HTTP address (`host:port`), or `off`. kvledger needs it to report how full the store is, to "
+        "keep a conversation on one host, and to evict superseded states early. `auto` works for the local store, and "
+        "assumes port 9003 for a master on port 50051. For any other master, set the address yourself.",
     )
     metrics_address: str = _setting(
         "auto",
         config_values.metrics_address,
-        "The `host:port` of [kvledger's metrics with vLLM's Rust front "
-        "end](docs/reference/metrics.md#the-metrics-port), or `off`. Set it if the default port is taken, or to choose "
-        "who can reach it.",
+        "The `host:port` on which the engine serves [kvledger's metrics when you use vLLM's Rust front "
+        "end](docs/reference/metrics.md#the-metrics-port), or `off`. Set it if the default port is taken, or to "
+        "control who can reach it.",
     )
     local_kv_events: bool = _setting(
         False,
         config_values.flag,
-        "Makes [KV events](docs/guides/routers.md#kv-events) label the stored blocks as this engine's own host memory. "
-        "Turn it on behind Dynamo's router, which otherwise ignores the store.",
+        "Makes [KV events](docs/guides/routers.md#kv-events) label stored blocks as being in this engine's own host "
+        "memory. Turn it on behind Dynamo's router, which otherwise ignores the store.",
     )
     log_requests: bool = _setting(
         False,
         config_values.flag,
-        "Logs one line for each request, which says [why it did not "
+        "Logs one line per request, which explains [why the request did not "
         "hit](docs/guides/troubleshooting.md#why-a-request-did-not-hit).",
     )
     record_dir: str | None = _setting(
         None,
         config_values.optional(config_values.folder),
-        "The directory for request records, which show [why prompts miss](docs/guides/explain.md) and [how much memory "
-        "and disk you need](docs/guides/sizing.md). They contain no tokens or text, and take at most 1 GiB.",
+        "The directory for request logs, which let you find out [why prompts miss](docs/guides/explain.md) and [how "
+        "much memory and disk you need](docs/guides/sizing.md). They contain no tokens or text, and take up at most 1 "
+        "GiB.",
     )
     trace_dir: str | None = _setting(
         None,
         config_values.optional(config_values.text),
-        "The directory for [event recordings](docs/reference/commands.md#event-traces). Set it only to investigate "
-        "a bug.",
+        "The directory for [event traces](docs/reference/commands.md#event-traces). Set it only to investigate a bug.",
     )
     old_master_address: str | None = None
     """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
