@@ -112,6 +112,7 @@ def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> No
     engine.watch_hits()
     # Each prompt is tried, and each data parallel engine gets a prompt.
     count = max(len(wanted), role.engines)
+    _warm_up(engine, role, make_prompt(wanted[0][1][-1], shape, seed=count))  # no trial has this seed
     empty_memory = functools.partial(store.remove, role.cache_prefix)
     empty_memory()  # a killed check on the same hosts may have left objects
     for number, (name, (*earlier, length)) in enumerate(itertools.islice(itertools.cycle(wanted), count)):
@@ -126,6 +127,13 @@ def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> No
             report.stopped_by = next((line for line in engine.log_lines() if NOT_COPIES in line), without_log)
             return
         empty_memory()
+
+
+def _warm_up(engine: Engine, role: Role, prompt: list[int]) -> None:
+    """vLLM compiles a kernel for the first request with log probabilities, even with --enforce-eager."""
+    say("warming up the engine")
+    for number in range(role.engines):
+        engine.ask(prompt, number, load=False, store_tokens=0)
 
 
 @dataclass(frozen=True, slots=True)

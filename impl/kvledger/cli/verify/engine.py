@@ -45,6 +45,11 @@ IMPOSSIBLE = -9999.0
 _SOURCES = "vllm:prompt_tokens_by_source_total"
 _REFUSAL = re.compile(r"^wrong (.*)|^vllm.*: (error: .*)")
 _EXCEPTION = re.compile(r"(?:^|\] |\) )((?:\w+\.)*\w*(?:Error|Exception): .*)")
+_TRACEBACK = "Traceback (most recent call last):"
+_RAISED = re.compile(r"[\w.]+(: .*)?")
+"""The last line of a traceback. Its exception may have any name, and no message."""
+_POINTS_TO_LOG = "See stack trace"
+"""vLLM tells a client only this about a dead engine."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -53,11 +58,16 @@ def cause_in(lines: list[str]) -> str:
     for line in lines:
         if refusal := _REFUSAL.match(line):
             return refusal[1] or refusal[2]
+    margin = None  # what vLLM puts before each line of the traceback
     for number, line in enumerate(lines):
         if (exception := _EXCEPTION.search(line)) and "WARNING" not in line[: exception.start()]:
             # pydantic names the mistake only in the lines that follow.
             details = lines[number + 1 : number + 3] if "validation error" in line else []
             return " ".join([exception[1], *(detail.strip() for detail in details)])
+        if line.endswith(_TRACEBACK) and "WARNING" not in line:
+            margin = line.removesuffix(_TRACEBACK)
+        elif margin is not None and line.startswith(margin) and (raised := _RAISED.fullmatch(line, len(margin))):
+            return raised[0]
     return lines[-1] if lines else "its log is empty"
 
 
@@ -296,6 +306,8 @@ class Engine:
             with contextlib.suppress(subprocess.TimeoutExpired):  # a dying engine first fails its requests
                 self._process.wait(5.0)
             self._stop_if_ended()
+            if _POINTS_TO_LOG in str(error):  # its processes may take longer to exit
+                raise NotChecked(f"the engine failed: {self._cause()}") from error
             raise NotChecked(str(error) or repr(error)) from error
 
     def _wait_until(self, is_done: Callable[[], bool], timeout_s: float, late: str, pause_s: float = PAUSE_S) -> None:
@@ -315,7 +327,10 @@ class Engine:
 
     def _stop_if_ended(self) -> None:
         if (code := self._process.poll()) is not None:
-            raise NotChecked(f"the engine ended with code {code}: {cause_in(self.log_lines()):.800}")
+            raise NotChecked(f"the engine ended with code {code}: {self._cause()}")
+
+    def _cause(self) -> str:
+        return cause_in(self.log_lines())[:800]
 
 
 def _token_id(name: str) -> int:

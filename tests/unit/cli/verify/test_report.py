@@ -198,6 +198,20 @@ def test_the_text_has_both_times_and_ends_with_the_verdict(capsys):
             ],
             "torch.OutOfMemoryError: CUDA out of memory",
         ),
+        *(
+            (
+                [
+                    "(EngineCore pid=2) WARNING 12-26 [a.py:1] Traceback (most recent call last):",
+                    "(EngineCore pid=2) WARNING 12-26 [a.py:1] an.optional.Failure: harmless",
+                    "(EngineCore pid=2) ERROR 12-26 [b.py:2] Traceback (most recent call last):",
+                    "(EngineCore pid=2) ERROR 12-26 [b.py:2]     raise",
+                    f"(EngineCore pid=2) ERROR 12-26 [b.py:2] {cause}",
+                    "(APIServer pid=1) EngineDeadError: See stack trace (above) for the root cause.",
+                ],
+                cause,
+            )
+            for cause in ("torch._inductor.exc.InvalidCxxCompiler: No working C++ compiler found", "AssertionError")
+        ),
         (["loading weights"], "loading weights"),
     ],
 )
