@@ -67,7 +67,7 @@ def test_the_doctor_is_content_with_a_store_that_works(kvledger, joined):
     assert "PYTHONHASHSEED=0" in found.output
     assert found.exit_code == 0, found.output
     assert "wrong" not in found.output
-    assert "keeps an object and gives it back" in found.output
+    assert "a test object was written and read back" in found.output
     assert "staging_bytes = 134217728 (environment variable KVLEDGER_STAGING_BYTES)" in found.output
 
 
@@ -165,7 +165,7 @@ def store_command(*arguments: str, **variables: str) -> Iterator[tuple[subproces
 def test_a_store_without_memory_is_found_and_the_store_command_gives_it_some(kvledger, bare_master):
     asked = config({"master_server_address": bare_master, "mode": "standalone-store"})
     owner = config({"master_server_address": bare_master, "global_segment_size": "64MiB"})
-    assert "no space: it is full, or no process gives it memory" in kvledger("doctor", config=asked).output
+    assert "no space: it is full, or no process contributes memory" in kvledger("doctor", config=asked).output
     with store_command("--kv-transfer-config", owner) as (store, said):
         assert f"its master is at {bare_master}" in said
         assert kvledger("doctor", config=asked).exit_code == 0
@@ -383,6 +383,31 @@ def test_the_doctor_says_what_is_missing_and_how_to_install_it(bare):
     wrong = [finding["text"] for finding in json.loads(run.stdout)["findings"] if not finding["well"]]
     assert [name for name in ("vLLM", "Mooncake") if any(name in text for text in wrong)] == ["vLLM", "Mooncake"]
     assert any("pip install" in text for text in wrong)
+
+
+def test_the_doctor_tests_the_store_of_a_storage_node_without_vllm(bare, bare_master, tmp_path):
+    for name in importlib.metadata.packages_distributions()["mooncake"]:
+        distribution = importlib.metadata.distribution(name)
+        for top in {file.parts[0] for file in distribution.files or ()} - {"..", "bin", "__pycache__"}:
+            (tmp_path / top).symlink_to(str(distribution.locate_file(top)))
+    node = bare | {"PYTHONPATH": os.pathsep.join([bare["PYTHONPATH"], str(tmp_path)])}
+    node |= {"KVLEDGER_MODE": "standalone-store", "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
+
+    def doctor(master, *options):
+        run = python("-S", "-m", "kvledger", "doctor", *options, **node, MOONCAKE_MASTER=master)
+        return run.returncode, [line for line in run.stdout.splitlines() if not line.startswith("ok")], run.stdout
+
+    code, [wrong], _ = doctor(bare_master)
+    assert (code, "vLLM is not installed" in wrong, "--storage-node" in wrong) == (1, True, True)
+    code, others, output = doctor(bare_master, "--storage-node")
+    assert (code, others, "a test object was written and read back" in output) == (0, [], True), output
+    code, [wrong], _ = doctor("127.0.0.1:1", "--storage-node")
+    assert (code, wrong.startswith("wrong"), "127.0.0.1:1" in wrong) == (1, True, True)
+
+
+def test_a_storage_node_takes_no_model(kvledger):
+    found = kvledger("doctor", "some/model", "--storage-node")
+    assert (found.exit_code, "some/model" in found.output) == (2, True)
 
 
 NOISY_AND_BROKEN = """

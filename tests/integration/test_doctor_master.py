@@ -21,7 +21,7 @@ from tests.support.processes import wait_until
 OURS = "--eviction_high_watermark_ratio=0.865 --eviction_ratio=0.03"
 REFUSES = "can refuse saves"
 UNKNOWN = "were not checked"
-FINE = "evicts in time"
+FINE = "evicts before the store is full"
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from rich.table import Table
 from kvledger import __version__
 from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told, wide_console
-from kvledger.cli.doctor import examine
+from kvledger.cli.doctor import examine, examine_storage_node
 from kvledger.cli.explain.command import explain
 from kvledger.cli.plan.command import plan
 from kvledger.cli.probe import probe
@@ -29,30 +29,31 @@ from kvledger.mooncake.host import addresses
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False, rich_markup_mode=None)
-traces = typer.Typer(help="Draw a timeline of KV blocks, for debugging.", no_args_is_help=True)
+traces = typer.Typer(help="Work with event traces, for debugging.", no_args_is_help=True)
 
 MasterHttp = Annotated[
     str | None,
     typer.Option(
-        metavar="HOST:PORT", help="The master's HTTP port, which serves its metrics. Default: the setting master_http."
+        metavar="HOST:PORT", help="The address of the master's HTTP (metrics) port. Default: the master_http setting."
     ),
 ]
 DiskDir = Annotated[
     list[str] | None,
     typer.Option(
         metavar="DIR",
-        help="Also look in this directory of a disk tier. The command already knows disk_dir and the directories of "
-        "the local store. May be repeated.",
+        help="A disk tier directory to include, in addition to disk_dir and the local store's directories. "
+        "Can be repeated.",
     ),
 ]
 SsdTierDir = Annotated[
     list[str] | None,
-    typer.Option(metavar="DIR", help="Look in this directory of Mooncake's SSD tier, as well as in ssd_tier_dir."),
+    typer.Option(metavar="DIR", help="A directory of Mooncake's SSD tier to include, in addition to ssd_tier_dir."),
 ]
 _SERVE_OPTIONS = """\b
 Options:
-  --kv-transfer-config JSON  Its kv_connector_extra_config takes kvledger's
-                             settings. They win over variables such as
+  --kv-transfer-config JSON  The connector's configuration. Put kvledger's
+                             settings in its kv_connector_extra_config. They
+                             override environment variables such as
                              MOONCAKE_MASTER and KVLEDGER_<NAME>.
   --config FILE              Read vLLM's arguments from a YAML file.
   -h, --help                 Show this message and exit. After MODEL, show
@@ -73,21 +74,25 @@ def kvledger(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show kvledger's version and exit.")
     ] = False,
 ) -> None:
-    """kvledger is a shared prefix cache for vLLM. These commands serve models, and manage the cache."""
+    """kvledger is a KV cache offloading connector that lets vLLM engines share a prefix cache through Mooncake's store.
+
+    Use these commands to serve a model, check your setup, and manage the cache. Run `kvledger COMMAND --help` for details.
+    """
 
 
 @app.command(add_help_option=False, epilog=_SERVE_OPTIONS, context_settings={"ignore_unknown_options": True})
 def serve(
     context: typer.Context,
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="MODEL", help="The model, and then any options of `vllm serve`.")
+        list[str] | None, typer.Argument(metavar="MODEL", help="The model, followed by any `vllm serve` options.")
     ] = None,
 ) -> None:
-    """Start vLLM's server with kvledger, on a GPU or a CPU.
+    """Start a vLLM server with kvledger, on a GPU or a CPU.
 
-    The command first runs the checks of `kvledger doctor`. So it reports a mistake within seconds, before vLLM loads the model.
+    It runs the main checks of `kvledger doctor` first, so you learn about a configuration mistake within seconds, before vLLM
+    loads the model.
 
-    The exit code is 1 if a check fails, and 2 for a wrong argument. After the checks, the exit code is that of vLLM.
+    The exit code is 1 if a check fails, and 2 for an invalid argument. Once the checks have passed, the exit code is vLLM's.
     """
     if not arguments or arguments[0] in ("-h", "--help"):
         console.print(context.get_help())
@@ -101,26 +106,29 @@ def serve(
 def verify(
     context: typer.Context,
     arguments: Annotated[
-        list[str], typer.Argument(metavar="MODEL", help="The model, and then the arguments of `kvledger serve`.")
+        list[str], typer.Argument(metavar="MODEL", help="The model, followed by your `kvledger serve` options.")
     ],
     as_json: AsJson = False,
     private_store: Annotated[
         bool, typer.Option("--private-store", help="Use a temporary store on this host, even if a master is set.")
     ] = False,
     allow_eviction: Annotated[
-        bool, typer.Option("--allow-eviction", help="Use the master even if the check may evict other KV.")
+        bool, typer.Option("--allow-eviction", help="Use your own store even if the check could evict KV from it.")
     ] = False,
-    start_timeout_s: Annotated[float, typer.Option(min=1, help="Seconds that the engine may take to start.")] = 3600.0,
+    start_timeout_s: Annotated[
+        float, typer.Option(min=1, help="How long to wait for the engine to start, in seconds.")
+    ] = 3600.0,
 ) -> None:
-    """Check that hits from the store have the right bytes and give the right answers.
+    """Check that hits from the store are correct for your model.
 
-    The command starts your engine on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's local
-    prefix cache, block by block. It also measures the time to first token (TTFT). Without a master, it uses a temporary store.
-    With a master, it uses only free memory, and removes its objects afterwards. With disk_dir, it also checks the disk tier,
-    in a subdirectory of its own.
+    This starts an engine with your arguments on a free port of 127.0.0.1, and compares hits from the store with hits from vLLM's
+    local prefix cache: the KV block by block, and then the output. It also measures the time to first token (TTFT).
 
-    The exit code is 0 for a pass, 1 if bytes or answers are wrong or kvledger has stopped its saves and loads, 2 for a
-    wrong argument, and 3 if the command could not check.
+    If no master is set, the check uses a temporary store. Otherwise it uses only your store's free memory, and removes its
+    objects afterwards. If disk_dir is set, it also checks the disk tier, in a separate subdirectory.
+
+    The exit code is 0 if the check passes, 1 if the KV or the output is wrong or kvledger has stopped saving and loading, 2 for
+    an invalid argument, and 3 if the check could not be completed.
     """
     if "-h" in arguments:
         console.print(context.get_help())
@@ -140,21 +148,36 @@ def verify(
 
 @app.command()
 def doctor(
-    model: Annotated[str | None, typer.Argument(help="Also check that this model's configuration can be read.")] = None,
+    model: Annotated[
+        str | None, typer.Argument(help="Also check that vLLM can read this model's configuration.")
+    ] = None,
     kv_transfer_config: TransferConfig = DEFAULT,
-    settings: Annotated[bool, typer.Option(help="Also list every setting with its value and its source.")] = False,
+    settings: Annotated[bool, typer.Option(help="Also list every setting, its value, and where it was set.")] = False,
+    storage_node: Annotated[
+        bool,
+        typer.Option(
+            "--storage-node", help="Check a host that only contributes memory (`kvledger store`) and needs no vLLM."
+        ),
+    ] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Check whether an engine would start here.
+    """Check whether an engine would start on this host.
 
-    The command checks the settings and the installed packages, and tests that the store keeps an object. On the host of a
-    master, it also checks that master's eviction flags.
+    This checks the settings and the installed packages, then writes a test object to the store and reads it back. If the master
+    runs on this host, it also checks the master's eviction flags.
 
-    The exit code is 1 if a line begins with "wrong", and 2 for a wrong argument. A line that begins with "ok but" is a warning,
-    and does not change the exit code.
+    A line that begins with "wrong" describes a problem and how to fix it. A line that begins with "ok but" is only a warning.
+
+    The exit code is 1 if any line begins with "wrong", and 2 for an invalid argument.
     """
+    if not storage_node:
+        checks = examine(kv_transfer_config, os.environ, model)
+    elif model is None:
+        checks = examine_storage_node(kv_transfer_config, os.environ)
+    else:
+        raise typer.BadParameter(f"a storage node serves no model; leave out {model!r}", param_hint="--storage-node")
     findings = []
-    for finding in examine(kv_transfer_config, os.environ, model):
+    for finding in checks:
         findings.append(finding)
         if not as_json:
             console.print(finding.line(), style="" if finding.well else "red")
@@ -176,20 +199,23 @@ def doctor(
 def keys(
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
-    sample: Annotated[int, typer.Option(min=0, help="Read back this many objects of each namespace.")] = 0,
+    sample: Annotated[
+        int, typer.Option(min=0, help="Read back this many objects from each namespace, to find damage.")
+    ] = 0,
     as_json: AsJson = False,
     engine: Annotated[
         list[str] | None,
-        typer.Option(metavar="URL", help="Ask this vLLM server for its model. Repeat it for each server."),
+        typer.Option(metavar="URL", help="Label namespaces with this vLLM server's model. Can be repeated."),
     ] = None,
     disk_dir: DiskDir = None,
     ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """List the namespaces in memory and in the disk tier, and their sizes.
+    """List the stored namespaces and their sizes.
 
-    A namespace holds the KV of one model, with one set of weights and settings.
+    A namespace holds the KV of one model, with one set of weights and settings. The list covers both the store's memory and the
+    disk tier.
 
-    The exit code is 1 if the store does not answer, or if --sample finds a damaged object. It is 2 for a wrong argument, or if
+    The exit code is 1 if the store does not respond or --sample finds a damaged object. It is 2 for an invalid argument, or if
     there is neither a store nor a disk tier.
     """
     failures: list[StoreError] = []
@@ -270,35 +296,38 @@ def _described(
 
 @app.command()
 def clear(
-    namespace: Annotated[str, typer.Argument(help="The namespace, as `kvledger keys` shows it.")],
+    namespace: Annotated[str, typer.Argument(help="The namespace to remove, as listed by `kvledger keys`.")],
     kv_transfer_config: TransferConfig = DEFAULT,
     master_http: MasterHttp = None,
     old_master_http: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="The old master's HTTP port, during an upgrade of the store."),
+        typer.Option(metavar="HOST:PORT", help="The address of the old master's HTTP port, during a store upgrade."),
     ] = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
-    timeout_s: Annotated[float, typer.Option(min=0, help="Seconds to keep trying for objects that are in use.")] = 30.0,
+    timeout_s: Annotated[
+        float, typer.Option(min=0, help="How long to retry objects that are in use, in seconds.")
+    ] = 30.0,
     force: Annotated[
         bool,
         typer.Option(
             "--force",
-            help="Also remove objects that clients keep or read. This needs no HTTP port. First pause engines with "
-            "direct transfers or without checksums: they do not notice a removal during a load.",
+            help="Also remove objects that clients are reading or keeping. Works without the master's HTTP port. "
+            "First pause any engine that uses direct transfers or has checksums turned off, because it would not "
+            "notice a removal during a load.",
         ),
     ] = False,
     disk_dir: DiskDir = None,
     ssd_tier_dir: SsdTierDir = None,
 ) -> None:
-    """Remove the objects of one namespace from memory and from the disk tier.
+    """Remove one namespace from memory and from the disk tier.
 
-    Objects that clients read or keep stay in the store, unless you add --force.
+    Objects that clients are reading or keeping stay in the store unless you add --force.
 
-    The command knows each disk tier that an engine of the local store has used. With a master, name them with --disk-dir. A
-    line that begins with "not final" names each place that the command cannot check.
+    The command finds every disk tier that an engine of the local store has used. If you run your own master, list the disk tiers
+    with --disk-dir. For each place that it cannot check, the command prints a line that begins with "not final".
 
-    The exit code is 1 if objects stay, if their files in Mooncake's SSD tier can bring them back, or if the store does not
-    answer. It is 2 for a wrong argument, such as an unknown namespace.
+    The exit code is 1 if some objects remain, if Mooncake's SSD tier could restore them from its files, or if the store does not
+    respond. It is 2 for an invalid argument, such as an unknown namespace.
     """
     choices = clearing.Choices(
         force=force,
@@ -314,13 +343,15 @@ def clear(
 
 @app.command()
 def watch(
-    url: Annotated[str, typer.Argument(help="The address of vLLM's server.")] = "http://127.0.0.1:8000",
-    every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between two updates.")] = 2.0,
-    times: Annotated[int, typer.Option(min=0, help="End after this many updates. 0 means never.")] = 0,
+    url: Annotated[str, typer.Argument(help="The URL of the vLLM server.")] = "http://127.0.0.1:8000",
+    every_s: Annotated[float, typer.Option(min=0.1, help="Seconds between updates.")] = 2.0,
+    times: Annotated[int, typer.Option(min=0, help="Exit after this many updates. 0 runs until Ctrl-C.")] = 0,
 ) -> None:
-    """Show a server's hit rate, throughput and cache usage, until Ctrl-C.
+    """Watch a server's hit rate, throughput and cache usage.
 
-    The exit code is 1 if the server does not answer with metrics, and 2 for a wrong argument.
+    The table refreshes until you press Ctrl-C.
+
+    The exit code is 1 if the server does not return metrics, and 2 for an invalid argument.
     """
     from kvledger.cli import gauges  # it needs what vLLM brings
 
@@ -336,22 +367,23 @@ def watch(
 @traces.command()
 def show(
     file: Annotated[
-        Path, typer.Argument(help="An event recording (trace_dir), or a JSON timeline.", exists=True, dir_okay=False)
+        Path, typer.Argument(help="An event trace from trace_dir, or a JSON timeline.", exists=True, dir_okay=False)
     ],
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", help="The page to write. Default: FILE.html in the current directory."),
+        typer.Option("--output", "-o", help="The HTML file to write. Default: FILE.html in the current directory."),
     ] = None,
     verdicts: Annotated[
-        Path | None, typer.Option(help="Also mark TLC's verdicts, from `./dev trace check --json`.", exists=True)
+        Path | None,
+        typer.Option(help="Also mark TLC's verdicts, using the output of `./dev trace check --json`.", exists=True),
     ] = None,
 ) -> None:
-    """Draw which request held which block, as an HTML page.
+    """Draw a timeline of KV blocks as an HTML page.
 
-    The page shows owners, pins, each rank's copies, preemptions, and the event that broke a rule. FILE is an engine's event
-    recording, a finding of the conformance suite, or a counterexample of the TLA+ model.
+    The page shows which request held each block, along with pins, each rank's transfers, preemptions, and any event that broke a
+    rule. FILE can be an engine's event trace, a finding of the conformance suite, or a counterexample from the TLA+ model.
 
-    The exit code is 1 if FILE cannot be read, and 2 for a wrong argument. A broken rule does not change the exit code.
+    The exit code is 1 if FILE cannot be read, and 2 for an invalid argument. A broken rule does not affect the exit code.
     """
     with told():
         line = timeline.read(file) if file.suffix == ".json" else recorded.read(file)

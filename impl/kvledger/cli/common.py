@@ -26,12 +26,12 @@ TransferConfig = Annotated[
     str,
     typer.Option(
         "--kv-transfer-config",
-        help="The connector's configuration, as `vllm serve` takes it. Its settings win over the environment.",
+        help="The connector's configuration, as for `vllm serve`. It overrides environment variables.",
         metavar="JSON",
         show_default=False,
     ),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object, for programs.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
 
 def fail(text: object) -> NoReturn:

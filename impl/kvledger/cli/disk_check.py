@@ -88,6 +88,6 @@ def _try_file(directory: Path, size: int) -> str:
         read_file(file.fileno(), row)
         read = real_time()
     return (
-        f"round trip {1000 * round_trip_s(directory, tries=9):.2f} ms; one file is written with "
-        f"{size / (written - begun) / 1e6:,.0f} MB/s, and read with {size / (read - written) / 1e6:,.0f} MB/s"
+        f"round trip {1000 * round_trip_s(directory, tries=9):.2f} ms; a test file was written at "
+        f"{size / (written - begun) / 1e6:,.0f} MB/s and read at {size / (read - written) / 1e6:,.0f} MB/s"
     )

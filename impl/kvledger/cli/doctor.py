@@ -22,7 +22,7 @@ import re
 import sys
 import traceback
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ParamSpec
 
@@ -61,6 +61,7 @@ GPU_DRIVER = Path("/proc/driver/nvidia")
 _BESIDE_TORCH = ("torchvision", "torchaudio", "torchcodec")
 """Packages that stop vLLM if they were built for another torch than the installed one."""
 _LONGEST_REFUSAL = 600
+_VALID = "all settings are valid"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -108,6 +109,27 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: disk(settings_in(config, environ)),
         lambda: eviction(settings_in(config, environ)),
     ]
+    return _until_wrong(steps)
+
+
+@_check
+def examine_storage_node(text: str, environ: Mapping[str, str]) -> Findings:
+    """The checks that concern `kvledger store`. They leave out the free memory, which a running store has already taken."""
+    yield Finding(True, f"{_own_versions()}; vLLM is not checked, because a storage node does not need it")
+    settings = storage_node_settings(read_config(text), environ)
+    yield Finding(True, _VALID)
+    yield from _until_wrong(
+        [
+            lambda: _transport(settings, environ),
+            lambda: _address(settings),
+            lambda: mooncake(settings),
+            lambda: round_trip(settings),
+            lambda: eviction(settings),
+        ]
+    )
+
+
+def _until_wrong(steps: Sequence[Callable[[], Findings]]) -> Findings:
     for step in steps:
         well = True
         for finding in step():
@@ -129,20 +151,19 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
     """What can be said within a second: releases, the configuration, its settings, and this host."""
     yield from versions()
     if model and model.startswith(("/", "./", "../")) and not Path(model).exists():
-        yield _wrong(
-            f"model = {model!r}: there is no such directory; correct the path, or name a model of Hugging Face"
-        )
+        yield _wrong(f"model = {model!r}: there is no such directory; correct the path, or name a Hugging Face model")
     if problem := _problem(config, ours(config), environ.get("VLLM_PLUGINS")):
         yield _wrong(problem)
         if ours(config).get("kv_connector") != NAME:
             return  # the settings are another connector's
     settings = settings_in(config, environ)
-    yield Finding(True, "every setting can be used")
+    yield Finding(True, _VALID)
     yield from _beside_others(config, settings)
     yield from secret(settings)
     hashes = hash_seed.describe("sha256", environ)
     yield Finding(
-        True, f"block hashes: {hashes}, unless vLLM gets another function; engines share only if this is equal"
+        True,
+        f"block hashes: {hashes}, unless you set --prefix-caching-hash-algo; engines must hash alike to share the cache",
     )
     yield from host(settings, environ)  # before Mooncake is loaded: it reads then whether the master needs IPv6
     yield from mooncake(settings)
@@ -167,7 +188,7 @@ def with_vllm(config: dict[str, Any]) -> Findings:
     except Exception as error:  # noqa: BLE001 - whatever vLLM raises at its start, it raises here, and it is the answer
         yield _wrong(f"vLLM refuses it: {_one_line(error)}")
     else:
-        yield Finding(True, f"vLLM's server loads, takes the configuration, and finds {NAME}")
+        yield Finding(True, f"vLLM's server loads, accepts the configuration, and finds {NAME}")
 
 
 # -- what is installed ------------------------------------------------------------
@@ -176,13 +197,20 @@ def with_vllm(config: dict[str, Any]) -> Findings:
 @_check
 def versions() -> Findings:
     """What runs here."""
-    known = f"kvledger {__version__}, Python {sys.version.split()[0]}, torch {_version('torch') or 'missing'}"
+    known = f"{_own_versions()}, torch {_version('torch') or 'missing'}"
     vllm = vllm_version()
     if not vllm:
-        yield _wrong(f"{known}: vLLM is not installed in this environment ({sys.prefix}); run: {_install()}")
+        yield _wrong(
+            f"{known}: vLLM is not installed in this environment ({sys.prefix}). A storage node does not need it, so "
+            f"check such a host with `kvledger doctor --storage-node`. For an engine, run: {_install()}"
+        )
         return
     check_vllm(vllm)
     yield Finding(True, f"{known}, vLLM {vllm}")
+
+
+def _own_versions() -> str:
+    return f"kvledger {__version__}, Python {sys.version.split()[0]}"
 
 
 def vllm_version() -> str:
@@ -259,6 +287,18 @@ def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
     return load_settings(extra, environ)
 
 
+def storage_node_settings(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
+    """The settings of `kvledger store`, which contributes memory in any `mode`.
+
+    Raises:
+        ConfigError: one of them cannot be used.
+    """
+    settings = settings_in(config, environ)
+    if settings.mode != "standalone-store":  # the engines' setting, on a host that has both
+        return settings
+    return load_settings((ours(config).get(EXTRA_CONFIG) or {}) | {"mode": "embedded"}, environ)
+
+
 @_check
 def _beside_others(config: dict[str, Any], settings: Settings) -> Findings:
     for warning in check_transfer_config(config, settings, vllm_version()):
@@ -315,10 +355,10 @@ def model_is_known(model: str, engine_args: Any = None) -> Findings:
         else:
             yield _wrong(
                 f"model = {model!r}: vLLM cannot read its configuration: {said}; name a directory with a config.json, or a "
-                "model of Hugging Face that this host can reach"
+                "Hugging Face model that this host can reach"
             )
     else:
-        yield Finding(True, f"vLLM reads the configuration of {model}")
+        yield Finding(True, f"vLLM can read the configuration of {model}")
 
 
 def _has_config(model: str, revision: str | None) -> bool:
@@ -358,11 +398,15 @@ def secret(settings: Settings) -> Findings:
     fingerprints = [one.fingerprint for one in read_secrets(settings)]
     remarks = secret_warnings(settings.secret_file)
     if not fingerprints:
-        yield Finding(True, "no secret is set (secret_file), so whoever reaches the store can read and change KV")
+        yield Finding(
+            True, "no secret is set (secret_file), so anyone who can reach the store can read and change the KV"
+        )
         return
-    yield Finding(True, f"objects are sealed with secret {fingerprints[0]}; engines share only if this is equal")
+    yield Finding(
+        True, f"objects are encrypted with secret {fingerprints[0]}; engines need the same secret to share the cache"
+    )
     for old in fingerprints[1:]:
-        yield Finding(True, f"objects of the old secret {old} are still read")
+        yield Finding(True, f"objects that were encrypted with the old secret {old} can still be read")
     for warning in remarks:
         yield Finding(True, f"but {warning}")
 
@@ -374,7 +418,7 @@ def mooncake(settings: Settings) -> Findings:
     check_protocol(settings.protocol, installed_distribution())
     _check_device(settings)
     _check_integrity(settings)
-    yield Finding(True, f"Mooncake loads: {' '.join(installed_distribution() or ('a build of its own',))}")
+    yield Finding(True, f"Mooncake loads: {' '.join(installed_distribution() or ('a custom build',))}")
 
 
 def _check_device(settings: Settings) -> None:
@@ -395,7 +439,9 @@ def _check_integrity(settings: Settings) -> None:
 def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
     """Memory, devices, addresses and folders."""
     problems = [*memory_fits(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
-    yield from problems or [Finding(True, "this host has the memory, devices and directories that are asked for")]
+    yield from problems or [
+        Finding(True, "this host has the memory, devices and directories that the settings require")
+    ]
     if lacks_peermem(settings, environ):  # no refusal: another build of Mooncake may use dma-buf by default
         yield Finding(True, f"but direct transfers will probably not start: {PEERMEM_REMEDY}")
 
@@ -450,11 +496,11 @@ def round_trip(settings: Settings) -> Findings:
             has_room = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES), needs_room=True)
     where = f"the store at {settings.master_server_address}"
     if has_room:
-        yield Finding(True, f"{where} keeps an object and gives it back")
+        yield Finding(True, f"{where} works: a test object was written and read back")
     else:
         yield _wrong(
-            f"{where} has no space: it is full, or no process gives it memory; start a memory owner (kvledger store), or "
-            "use mode 'embedded' with a global_segment_size"
+            f"{where} has no space: it is full, or no process contributes memory to it; start a storage node "
+            "(kvledger store), or use mode 'embedded' with a global_segment_size"
         )
 
 
@@ -491,7 +537,7 @@ def old_store(settings: Settings) -> Findings:
         )
     else:
         yield Finding(
-            True, f"{where} " + ("can be read" if has_room else "answers, but has no space for a test object")
+            True, f"{where} " + ("can be read" if has_room else "responds, but has no space for a test object")
         )
 
 
@@ -508,8 +554,8 @@ def disk(settings: Settings) -> Findings:
         yield _wrong(f"disk_dir = {root}: {state.problem}")
         return
     if state.is_read_only:
-        yield Finding(True, f"the disk tier in {root} is read-only: engines load its files, and write none")
+        yield Finding(True, f"the disk tier in {root} is read-only: engines load from it, but do not save to it")
         return
-    yield Finding(True, f"the disk tier in {root} can be written: {disk_check.speed(root)}")
+    yield Finding(True, f"the disk tier in {root} is writable: {disk_check.speed(root)}")
     for warning in place.warnings(root):
         yield Finding(True, f"but {warning}")

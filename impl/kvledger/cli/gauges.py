@@ -86,7 +86,7 @@ class Look:
 
     def shares_with(self) -> str:
         if self.value(metrics.ALONE):
-            return "nobody: private keys (see the log)"
+            return "nobody: the engine is isolated (see the log)"
         return f"engines whose keys begin with {prefix}" if (prefix := self._info("key_prefix")) else "-"
 
     def secret(self) -> str:

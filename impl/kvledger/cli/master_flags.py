@@ -31,7 +31,7 @@ def describe(master: str) -> str:
     if len(found) != 1:
         return (
             "but the master's eviction flags were not checked, because no command line on this host shows them; "
-            f"the master logs them at its start. If it has Mooncake's defaults, {_REMEDY}"
+            f"the master logs them at startup. If it has Mooncake's defaults, {_REMEDY}"
         )
     watermark, ratio = found[0]
     has = f"the master has --{_WATERMARK_FLAG}={watermark:g} --{_RATIO_FLAG}={ratio:g}"
@@ -39,7 +39,7 @@ def describe(master: str) -> str:
         return f"but {has}, so a full store can refuse saves before it evicts. To avoid that, {_REMEDY}"
     if ratio < EVICTION_RATIO:
         return f"but {has}, so it spends CPU time on many small evictions. To avoid that, {_REMEDY}"
-    return f"{has}, so it evicts in time"
+    return f"{has}, so it evicts before the store is full"
 
 
 def _evictions(master: str) -> Iterator[tuple[float, float]]:

@@ -24,7 +24,10 @@ from kvledger.times import STATUS_STALE_S
 HOST = "127.0.0.1"
 TIMEOUT_S = 5.0
 
-probe = typer.Typer(help="Check a process on this host. The exit code is 1 if it is not healthy.", no_args_is_help=True)
+probe = typer.Typer(
+    help="Run a health check for Kubernetes or Docker.\n\nThe exit code is 1 if the process on this host is unhealthy.",
+    no_args_is_help=True,
+)
 
 
 def write_status(file: Path, *, joined: bool, now: float) -> None:
@@ -36,9 +39,11 @@ def write_status(file: Path, *, joined: bool, now: float) -> None:
 
 @probe.command()
 def master(port: Annotated[int, typer.Option(min=1, max=65535, help="The master's --rpc_port.")] = 50051) -> None:
-    """Check that the master answers. An engine makes the same check at its start.
+    """Check that the master responds.
 
-    The exit code is 1 if the master does not answer, and 2 for a wrong argument.
+    An engine runs the same check at startup.
+
+    The exit code is 1 if the master does not respond, and 2 for an invalid argument.
     """
     with told():
         check_master(f"{HOST}:{port}", TIMEOUT_S)
@@ -46,12 +51,14 @@ def master(port: Annotated[int, typer.Option(min=1, max=65535, help="The master'
 
 @probe.command()
 def owner(
-    file: Annotated[Path, typer.Argument(help="The --status-file of `kvledger store`.")],
-    joined: Annotated[bool, typer.Option("--joined", help="The owner must also reach its master.")] = False,
+    file: Annotated[Path, typer.Argument(help="The file that `kvledger store --status-file` writes.")],
+    joined: Annotated[bool, typer.Option("--joined", help="Also require that the node can reach its master.")] = False,
 ) -> None:
-    """Check a memory owner. `kvledger store` must have registered its memory, and must still run.
+    """Check that a storage node is healthy.
 
-    The exit code is 1 if the owner is not healthy, and 2 for a wrong argument.
+    The node is healthy if `kvledger store` has registered its memory and is still running.
+
+    The exit code is 1 if the node is unhealthy, and 2 for an invalid argument.
     """
     try:
         status = json.loads(file.read_bytes())
@@ -61,19 +68,22 @@ def owner(
     if not 0 <= age_s <= STATUS_STALE_S:  # a negative age comes from before a reboot
         fail(f"{file} is older than {STATUS_STALE_S:g} s; restart kvledger store")
     if joined and not reaches_master:
-        fail("the memory owner does not reach its master; check the master and the network")
+        fail("the storage node cannot reach its master; check the master and the network")
 
 
 @probe.command()
 def engine(
-    port: Annotated[int, typer.Option(min=1, max=65535, help="The port of vLLM's server.")] = 8000,
+    port: Annotated[int, typer.Option(min=1, max=65535, help="The vLLM server's port.")] = 8000,
     metrics_port: Annotated[
-        int | None, typer.Option(min=1, max=65535, help="The port of metrics_address, if you have set that.")
+        int | None, typer.Option(min=1, max=65535, help="The port in metrics_address, if you have set it.")
     ] = None,
 ) -> None:
-    """Check an engine. vLLM must be healthy, and no thread of kvledger may have died. The store's state does not count.
+    """Check that an engine is healthy.
 
-    The exit code is 1 if the engine is not healthy, and 2 for a wrong argument.
+    The engine is healthy if vLLM's health check passes and none of kvledger's threads has died. A store outage does not fail this
+    check.
+
+    The exit code is 1 if the engine is unhealthy, and 2 for an invalid argument.
     """
     status, _ = _get(port, "/health")
     if status != http.client.OK:

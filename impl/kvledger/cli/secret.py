@@ -20,18 +20,22 @@ from kvledger.settings.secret_file import permission_warnings, read_materials
 from kvledger.settings.secret_text import BadSecretError, shown_path
 
 secret = typer.Typer(
-    help="Create, rotate and identify the secret with which engines encrypt their KV (secret_file).",
+    help="Manage the secret that encrypts stored KV (secret_file).",
     no_args_is_help=True,
 )
-File = Annotated[str, typer.Argument(metavar="FILE", help="The file that the setting secret_file names.")]
+File = Annotated[
+    str, typer.Argument(metavar="FILE", help="The path of the secret file, as in the secret_file setting.")
+]
 _SPREAD = "copy the file to every host, and restart the engines one after the other"
 
 
 @secret.command()
 def new(file: File) -> None:
-    """Write a new secret into a file that only you can read. An existing file is never overwritten.
+    """Create a secret file that only you can read.
 
-    The exit code is 1 if the file exists or cannot be written, and 2 for a wrong argument.
+    An existing file is never overwritten.
+
+    The exit code is 1 if the file exists or cannot be written, and 2 for an invalid argument.
     """
     materials = [secrets.token_bytes(SECRET_BYTES)]
     with _explained(file):
@@ -43,9 +47,11 @@ def new(file: File) -> None:
 
 @secret.command()
 def rotate(file: File) -> None:
-    """Begin a rotation: add a new secret, and keep the present secret for reading.
+    """Start a rotation by adding a new secret.
 
-    The exit code is 1 if the file still has an old secret or cannot be changed, and 2 for a wrong argument.
+    The previous secret stays in the file, so that engines can still read the objects that were encrypted with it.
+
+    The exit code is 1 if the file still has an old secret or cannot be changed, and 2 for an invalid argument.
     """
     with _explained(file), _locked(file) as path:
         present = read_materials(str(path))
@@ -61,9 +67,11 @@ def rotate(file: File) -> None:
 
 @secret.command()
 def retire(file: File) -> None:
-    """End a rotation: drop the old secret. Engines can then no longer read its objects.
+    """Finish a rotation by removing the old secret.
 
-    The exit code is 1 if the file cannot be read or changed, and 2 for a wrong argument.
+    Once they restart, engines can no longer read the objects that were encrypted with it.
+
+    The exit code is 1 if the file cannot be read or changed, and 2 for an invalid argument.
     """
     with _explained(file), _locked(file) as path:
         present, *old = read_materials(str(path))
@@ -79,9 +87,9 @@ def retire(file: File) -> None:
 
 @secret.command()
 def show(file: File) -> None:
-    """Check the file, and print its fingerprints.
+    """Check a secret file and print its fingerprints.
 
-    The exit code is 1 if an engine would refuse the file, and 2 for a wrong argument.
+    The exit code is 1 if an engine would reject the file, and 2 for an invalid argument.
     """
     with _explained(file):
         materials = read_materials(file)

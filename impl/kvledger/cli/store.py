@@ -16,7 +16,7 @@ import typer
 from kvledger.background import call_within
 from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told
-from kvledger.cli.doctor import ours, read_config
+from kvledger.cli.doctor import read_config, storage_node_settings
 from kvledger.cli.probe import write_status
 from kvledger.clock import real_time
 from kvledger.disk.layout import TOP
@@ -35,7 +35,7 @@ from kvledger.local_store.socket_server import ENDS
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
-from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 
 LOOK_S = 0.5
@@ -50,21 +50,21 @@ def run(
     context: typer.Context,
     kv_transfer_config: TransferConfig = DEFAULT,
     status_file: Annotated[
-        Path | None, typer.Option(dir_okay=False, help="Write this file every second, for `kvledger probe owner`.")
+        Path | None, typer.Option(dir_okay=False, help="Update this file every second, for `kvledger probe owner`.")
     ] = None,
 ) -> None:
     """Run a store, or show, stop or resize the local store.
 
-    Without a command, this runs a store until Ctrl-C. If no master's address is set, that is the local store, which the engines
-    of this host find by themselves.
+    Without a subcommand, this runs until you press Ctrl-C. What it does depends on whether a master's address is set.
 
-    If an address is set, the process joins that master, and gives it global_segment_size bytes of memory. This memory outlives
-    the engines, which then run in mode standalone-store.
+    If none is set, it runs the local store, which the engines on this host find automatically. Engines that have no disk_dir of
+    their own inherit this command's.
 
-    Without an address, this command passes its disk_dir on to the engines that have none. With an address, ssd_tier_dir turns
-    on Mooncake's SSD tier, which also serves other hosts.
+    If an address is set, it runs a storage node, which contributes global_segment_size bytes of memory to that master's store.
+    The memory survives engine restarts; run the engines with mode standalone-store. Set ssd_tier_dir to turn on Mooncake's SSD
+    tier, which also serves other hosts.
 
-    The exit code is 1 if the store cannot start or is ended by another command, and 2 for a wrong argument.
+    The exit code is 1 if the store cannot start or another command stops it, and 2 for an invalid argument.
     """
     if context.invoked_subcommand is not None:
         if kv_transfer_config != DEFAULT:
@@ -73,11 +73,7 @@ def run(
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDS)  # first: Mooncake's threads must not take them either
     try:
         with told():
-            settings = settings_of(kv_transfer_config)
-            if settings.mode == "standalone-store":  # the engines' setting, on a host that has both
-                config = read_config(kv_transfer_config)
-                extra = (ours(config).get(EXTRA_CONFIG) or {}) | {"mode": "embedded"}
-                settings = load_settings(extra, os.environ)
+            settings = storage_node_settings(read_config(kv_transfer_config), os.environ)
             (_hold if settings.uses_local_store else _join)(settings, status_file)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else
@@ -180,9 +176,9 @@ def _none_runs() -> typer.Exit:
 
 @store.command()
 def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) -> None:
-    """Describe the store of this host.
+    """Show the address, size and usage of this host's store.
 
-    The exit code is 1 if no store runs, and 2 for a wrong argument.
+    The exit code is 1 if no store is running, and 2 for an invalid argument.
     """
     with told():
         settings = settings_of(kv_transfer_config)
@@ -274,9 +270,12 @@ def _describe(folder: disk_check.State) -> str:
 
 @store.command()
 def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
-    """End the local store now. Only the disk tier keeps its KV. An engine that still runs will start a new store.
+    """Stop the local store now.
 
-    The exit code is 0 even if no store runs. It is 1 if a master is set or the store does not answer, and 2 for a wrong argument.
+    The KV in memory is lost, but the disk tier keeps its files. An engine that is still running will start a new store.
+
+    The exit code is 0 even if no store is running. It is 1 if a master is set or the store does not respond, and 2 for an invalid
+    argument.
     """
     with told():
         settings = _local_settings(kv_transfer_config)
@@ -292,11 +291,13 @@ def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
 def resize(
     size: Annotated[str, typer.Argument(help="The new size of the store's memory, such as 16GiB.")],
     kv_transfer_config: TransferConfig = DEFAULT,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask before the store is emptied.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation before emptying the store.")] = False,
 ) -> None:
-    """Change the size of the local store's memory. A larger store keeps its objects. A smaller store begins with empty memory.
+    """Resize the local store's memory.
 
-    The exit code is 1 if no local store runs or the size is refused, and 2 for a wrong argument.
+    Growing the store keeps its objects. Shrinking it empties the memory.
+
+    The exit code is 1 if no local store is running or the size is rejected, and 2 for an invalid argument.
     """
     with told():
         settings = _local_settings(kv_transfer_config)

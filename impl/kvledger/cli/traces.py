@@ -20,7 +20,9 @@ PROGRESS_EVERY_S = 3.0
 PICTURES = (".svg", ".png", ".pdf")
 NAMES = ("requests-*.jsonl*", "lookup_hashes_*.jsonl*")
 """The files that count in a directory: records, and LMCache's lookup log."""
-Plot = Annotated[Path | None, typer.Option(metavar="FILE", help="Also draw an SVG, PNG or PDF. Needs matplotlib.")]
+Plot = Annotated[
+    Path | None, typer.Option(metavar="FILE", help="Also save a plot as SVG, PNG or PDF. Requires matplotlib.")
+]
 
 
 def trace_paths(given: Sequence[Path]) -> list[Path]:

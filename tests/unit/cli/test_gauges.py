@@ -147,7 +147,8 @@ def test_a_row_is_shown_only_if_it_applies_to_some_engine(disk: float, states: f
 
 
 @pytest.mark.parametrize(
-    ("alone", "shown"), [(0, "engines whose keys begin with kvl2@[bold]@7f"), (1, "nobody: private keys (see the log)")]
+    ("alone", "shown"),
+    [(0, "engines whose keys begin with kvl2@[bold]@7f"), (1, "nobody: the engine is isolated (see the log)")],
 )
 def test_it_says_with_whom_an_engine_shares(monkeypatch: pytest.MonkeyPatch, alone: int, shown: str) -> None:
     page = f"""\
