@@ -79,7 +79,7 @@ def test_todays_size_has_its_gains_its_writes_and_a_plot(plan, tmp_path):
     assert (today["tier"], today["hit_rate"], today["hit_rate_with_twice_the_size"]) == ("disk", 0, 1)
     assert (today["hit_rate_with_compression"], today["written_bytes_per_day"]) == (0, 21 / 20 * 86_400)
     text = plan(prompts, "--disk", "8", "--warm-up", "0.5", "--plot", str(tmp_path / "plan.svg"))
-    assert "Compression of bf16 KV would hit 100.0%" in text
+    assert "Compression of bf16 KV would give a hit rate of 100.0%" in text
     assert [line.split()[0] for line in text.splitlines() if "< today" in line] == ["8"]
     assert "with compression" in (tmp_path / "plan.svg").read_text()
 
@@ -94,7 +94,18 @@ def test_each_tier_has_its_row_its_reads_and_its_gain(plan):
     rows = {row["bytes"]: row for row in report["sizes"]}
     assert (rows[3]["memory_saved_tokens_per_second"], rows[50]["disk_saved_tokens_per_second"]) == (2, 9)
     assert (rows[50]["memory_read_bytes_per_second"], rows[50]["disk_read_bytes_per_second"]) == (9, 7)
-    assert "disk of 50 bytes hits 90.9%. It adds 63.6 points, or 7 tokens a second." in plan(prompts, *arguments)
+    assert "50 bytes has a hit rate of 90.9%. It adds 63.6 points, or 7 tokens a second." in plan(prompts, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("real_hits", "warm_up", "warns"), [((0, 4), 0, False), ((4, 4), 0, True), ((4, 4), 0.5, False)]
+)
+def test_a_warning_says_when_the_real_hits_exceed_those_of_an_unlimited_cache(plan, real_hits, warm_up, warns):
+    """The first request has a real hit if the store had its prompt before the log began."""
+    prefills = [{"hit": hit, "reason": "full_hit"} for hit in real_hits]
+    report = plan([[1, 2, 3, 4]] * 2, "--json", f"--warm-up={warm_up}", prefill=prefills, key="kk")
+    said = "had a hit rate of 100.0%, but the simulation gives only 50.0% for an unlimited cache"
+    assert [said in warning for warning in report["warnings"]] == [True] * warns
 
 
 CYCLE = [[number % 13] for number in range(26)]
@@ -109,7 +120,9 @@ def test_write_back_is_shown_and_recommended_if_it_gains(plan, tmp_path):
         assert rates == [(0, 0), (0, 0.5), (0.5, 0.5)]
     assert "write_back for a memory of 10 bytes, where" in plan(CYCLE, *arguments)
     text = plan(CYCLE, *arguments, "--memory", "10", "--plot", str(tmp_path / "plan.svg"))
-    assert "Set write_policy: write_back. Today's memory hits 0.0% with write-through, and 50.0% with" in text
+    assert (
+        "Set write_policy: write_back. The current memory has a hit rate of 0.0% with write-through, and 50.0%" in text
+    )
     assert "A restart then loses" in text
     assert [line.split()[2:4] for line in text.splitlines() if "< today" in line] == [["0.0%", "50.0%"]]
     assert "memory with write-back" in (tmp_path / "plan.svg").read_text()
@@ -118,7 +131,10 @@ def test_write_back_is_shown_and_recommended_if_it_gains(plan, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "advice"),
     [
-        ("--engine-cache 10 --memory 10 --disk 20", "Keep write_policy: write_through. Today's disk hits 50.0%"),
+        (
+            "--engine-cache 10 --memory 10 --disk 20",
+            "Keep write_policy: write_through. The current disk has a hit rate of 50.0%",
+        ),
         ("--engine-cache 10 --sizes 20", "Choose write_policy: write_through."),
         ("--engine-cache 10 --memory 10 --state-size 1", "does not apply to a model with Mamba state"),
         ("--memory 10", "does not apply to engines without a local prefix cache"),

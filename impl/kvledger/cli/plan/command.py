@@ -40,17 +40,17 @@ def _size(text: str) -> Any:
 def plan(
     files: Annotated[
         list[Path],
-        typer.Argument(metavar="FILE...", help="Request records (record_dir), or traces of other tools."),
+        typer.Argument(metavar="FILE...", help="Request logs from record_dir, or workload traces from other tools."),
     ],
     model: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Take the sizes of this model, such as moonshotai/Kimi-K3.")
+        str | None, typer.Option(metavar="NAME", help="Use the KV sizes of this model, such as moonshotai/Kimi-K3.")
     ] = None,
     kv_cache_dtype: Annotated[
-        str | None, typer.Option(metavar="TYPE", help="With --model: the type of the KV, such as bf16 or fp8.")
+        str | None, typer.Option(metavar="TYPE", help="The KV cache data type for --model, such as bf16 or fp8.")
     ] = None,
     token_size: Annotated[int | None, _size("The size of one token's KV in the store, such as 320KiB.")] = None,
     state_size: Annotated[
-        int | None, _size("The size of the Mamba state and sliding windows of one prompt, such as 185MiB.")
+        int | None, _size("The size of one prompt's Mamba state and sliding windows, such as 185MiB.")
     ] = None,
     memory: Annotated[int | None, _size("The current size of the store's memory.")] = None,
     disk: Annotated[
@@ -59,46 +59,51 @@ def plan(
     engines: Annotated[
         int | None,
         typer.Option(
-            min=1, max=MOST_ENGINES, help="Route to so many engines. Default: those of the request records, or 1."
+            min=1, max=MOST_ENGINES, help="The number of engines to simulate. Default: as in the request logs, or 1."
         ),
     ] = None,
     routing: Annotated[
         Routing | None,
         typer.Option(
-            help="How a request finds its engine. Default: recorded, or random if the trace names no engines."
+            help="How requests are routed to engines; session means sticky routing. Default: recorded, or random "
+            "if the files name no engines."
         ),
     ] = None,
     engine_cache: Annotated[
-        int | None, _size("The size of each engine's local prefix cache. Count KV that ranks replicate only once.")
+        int | None,
+        _size("The size of each engine's local prefix cache. Count KV that is replicated across ranks only once."),
     ] = None,
     sizes: Annotated[
-        str | None, typer.Option(metavar="A,B", help="Calculate these sizes, such as 256GiB,1TiB.")
+        str | None, typer.Option(metavar="A,B", help="The tier sizes to simulate, such as 256GiB,1TiB.")
     ] = None,
     warm_up: Annotated[
         float,
         typer.Option(
-            min=0, max=0.9, help="The first requests warm the cache, and do not count. Give their share, such as 0.3."
+            min=0, max=0.9, help="The fraction of requests, such as 0.3, that only warm the cache and are not counted."
         ),
     ] = 0.0,
     block_tokens: Annotated[
         int | None,
-        typer.Option(min=1, max=MOST_TOKENS, help="The trace's block size in tokens. Default: that of its format."),
+        typer.Option(
+            min=1, max=MOST_TOKENS, help="The workload trace's block size in tokens. Default: set by its format."
+        ),
     ] = None,
     time_unit: Annotated[
-        TimeUnit | None, typer.Option(help="The unit of the trace's timestamps. Default: that of its format.")
+        TimeUnit | None, typer.Option(help="The unit of the workload trace's timestamps. Default: set by its format.")
     ] = None,
     plot: Plot = None,
     as_json: AsJson = False,
 ) -> None:
-    """Calculate the hit rate, the reads and the wear for each size of the store's memory or disk.
+    """Estimate how much memory and disk your traffic needs.
 
-    Set record_dir on your engines, and name the request records of all engines of a store. The command replays their requests
-    on simulated LRU caches. A record contains the sizes of its model and its store, and the options override them. Another
-    trace needs --model or --token-size. All sizes count in powers of 1024, so GB means GiB.
+    Set record_dir on your engines, then pass the request logs of all engines that share a store. The command replays the
+    requests on simulated LRU caches, and reports the hit rate, read bandwidth and disk wear for a range of sizes. It also compares
+    write-through with write-back, and recommends a write_policy.
 
-    The command also compares write-through with write-back, and tells which write_policy to choose.
+    A request log includes the sizes of its model and its store, which the options override. For a workload trace from another
+    tool, add --model or --token-size. All sizes are in powers of 1024, so GB means GiB.
 
-    The exit code is 1 if a file cannot be used or the model's sizes are unknown, and 2 for a wrong argument.
+    The exit code is 1 if a file cannot be used or the model's sizes are unknown, and 2 for an invalid argument.
     """
     size_texts = sizes.split(",") if sizes else []
     wanted = [_bytes(text, "--sizes") for text in size_texts]

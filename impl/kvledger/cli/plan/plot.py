@@ -51,7 +51,7 @@ def _todays_points(report: Report) -> list[tuple[int, float]]:
 
 def _draw_hit_rates(report: Report, axes: "Axes") -> None:
     sizes = [row.bytes for row in report.sizes]
-    axes.axhline(100 * report.hit_rate_with_endless_store, linestyle="--", color="grey", label="endless store")
+    axes.axhline(100 * report.hit_rate_with_endless_store, linestyle="--", color="grey", label="unlimited cache")
     axes.plot(
         sizes, [100 * row.disk_hit_rate for row in report.sizes], "o-", color=DISK, label="disk tier of this size"
     )
@@ -71,7 +71,7 @@ def _draw_hit_rates(report: Report, axes: "Axes") -> None:
         axes.axhline(100 * other.hit_rate_without_store, linestyle="-.", linewidth=1, color="black", label=label)
     if (today := report.today) is not None:
         todays_sizes, hit_rates = zip(*_todays_points(report), strict=True)
-        axes.plot(todays_sizes, hit_rates, "*", color=TODAY, markersize=15, label="today")
+        axes.plot(todays_sizes, hit_rates, "*", color=TODAY, markersize=15, label="current size")
         if (compressed := today.hit_rate_with_compression) is not None:
             axes.plot(today.bytes, 100 * compressed, "^", color="#8b5fbf", label="with compression")
     axes.set(ylabel="hit rate, % of prompt tokens", ylim=(-3, 103))

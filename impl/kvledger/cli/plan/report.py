@@ -132,7 +132,7 @@ def make_report(scenario: Scenario, sizes: Sequence[int], progress: Progress) ->
         today=today,
         other_routing=other_routing,
         sizes=rows,
-        warnings=list(scenario.warnings()),
+        warnings=list(scenario.warnings(fleet.endless.hit_rate)),
     )
 
 

@@ -17,6 +17,9 @@ from kvledger.sizing.routing import Routing, route
 from kvledger.sizing.trace import Progress, Trace
 from kvledger.sizing.traffic import Traffic
 
+NOTABLE_EXCESS = 0.02
+"""If the real hit rate exceeds the best simulated rate by more than this, the command warns."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Question:
@@ -62,7 +65,7 @@ class Scenario:
         other = Routing.RANDOM if self.routing is Routing.SESSION else Routing.SESSION
         return other if self.facts.cache_size and len(self._engines(other)) > 1 else None
 
-    def warnings(self) -> Iterator[str]:
+    def warnings(self, unlimited_hit_rate: float) -> Iterator[str]:
         yield from self._trace.warnings
         engines = self.question.engines
         if engines and self.routing is Routing.RECORDED and all(self.traffic.engines):
@@ -71,6 +74,18 @@ class Scenario:
             yield "the engines have no local prefix cache here, so the store gets all hits under any routing; add --engine-cache"
         if self.period.gaps:
             yield _gap_warning(self.period)
+        if (logged := self._logged_hit_rate()) > unlimited_hit_rate + NOTABLE_EXCESS:
+            yield (
+                f"the logged requests had a hit rate of {logged:.1%}, but the simulation gives only "
+                f"{unlimited_hit_rate:.1%} for an unlimited cache, so its hit rates are too low; it starts with empty "
+                f"caches, and counts only whole blocks of up to {max(self.traffic.overlaps.block_tokens):,} tokens"
+            )
+
+    def _logged_hit_rate(self) -> float:
+        """A lower bound, because only request logs from 0.7.0 on have the real hits."""
+        counted = range(self.period.first, len(self._trace))
+        hits = sum(prefill.hit for number in counted if (prefill := self._trace[number].prefill))
+        return hits / max(1, sum(self.traffic.tokens[counted.start :]))
 
     def _engines(self, routing: Routing) -> list[str]:
         """The engines of the requests that are routed anew."""

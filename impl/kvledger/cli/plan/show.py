@@ -111,6 +111,7 @@ def _legend(report: Report) -> Iterator[str]:
         yield "It includes the local prefix cache, and the saved tokens are what the store saves beyond that cache."
     else:
         yield "The local prefix cache has no hits here, so the store saves all these tokens. --engine-cache sets its size."
+    yield "The last row of the memory table shows an unlimited cache."
     if report.write_back_applies:
         yield 'Except for the hit rate "with write-back", the tables are for the default policy, write-through.'
     if report.today is not None and report.today.memory_bytes:
@@ -119,24 +120,24 @@ def _legend(report: Report) -> Iterator[str]:
     if not all(row.fills for row in report.sizes):
         yield "* The requests do not fill this size. A longer period may show more hits."
     if report.today is None:
-        yield "Name your store with --memory and --disk, to see what each tier, twice the size or compression would gain."
+        yield "Add your current sizes with --memory and --disk to see the gain from each tier, twice the size, or compression."
 
 
 def _today(report: Report, today: Today) -> Iterator[str]:
     if today.write_policy == "write_back":
-        yield "Today's engines use write-back, so these figures are for write-back."
+        yield "The engines currently use write-back, so these figures are for write-back."
     if today.memory_bytes:
         gain = _gain(report, today.hit_rate_without_disk - report.hit_rate_without_store)
-        yield f"Today's memory of {units.size(today.memory_bytes)} hits {today.hit_rate_without_disk:.1%}. {gain}"
+        yield f"The current memory of {units.size(today.memory_bytes)} has a hit rate of {today.hit_rate_without_disk:.1%}. {gain}"
         yield from _reads(today.memory_read_bytes_per_second, today.memory_peak_read_bytes_per_second)
     if today.tier == "disk":
         gain = _gain(report, today.hit_rate - today.hit_rate_without_disk)
-        yield f"Today's disk of {units.size(today.disk_bytes)} hits {today.hit_rate:.1%}. {gain}"
+        yield f"The current disk of {units.size(today.disk_bytes)} has a hit rate of {today.hit_rate:.1%}. {gain}"
         yield from _reads(today.disk_read_bytes_per_second, today.disk_peak_read_bytes_per_second)
         if today.written_bytes_per_day is not None:
             yield f"  It takes {_scaled(today.written_bytes_per_day, 1e12)} TB of writes a day."
     elif today.disk_bytes:
-        yield f"Today's disk of {units.size(today.disk_bytes)} adds no hits, because it is smaller than the memory."
+        yield f"The current disk of {units.size(today.disk_bytes)} adds no hits, because it is smaller than the memory."
     changes = {
         f"Twice the {today.tier}": today.hit_rate_with_twice_the_size,
         "Compression of bf16 KV": today.hit_rate_with_compression,
@@ -144,7 +145,7 @@ def _today(report: Report, today: Today) -> Iterator[str]:
     for change, rate in changes.items():
         if rate is not None:
             saved = max(0, rate - today.hit_rate) / (1 - today.hit_rate or 1)
-            yield f"{change} would hit {rate:.1%}, which saves {saved:.0%} of today's prefill."
+            yield f"{change} would give a hit rate of {rate:.1%}, which saves {saved:.0%} of the current prefill."
 
 
 def _write_policy(report: Report) -> Iterator[str]:
@@ -162,7 +163,8 @@ def _write_policy(report: Report) -> Iterator[str]:
         policy = today.recommended_write_policy
         advice = f"{'Keep' if policy == today.write_policy else 'Set'} write_policy: {policy}."
         through, back = today.hit_rate_with_write_through, today.hit_rate_with_write_back or 0
-        yield f"{advice} Today's {today.tier} hits {through:.1%} with write-through, and {back:.1%} with write-back."
+        rates = f"{through:.1%} with write-through, and {back:.1%} with write-back"
+        yield f"{advice} The current {today.tier} has a hit rate of {rates}."
         if policy == "write_back":
             yield _COST_OF_WRITE_BACK
         elif round(back, 3) > round(through, 3):
@@ -194,8 +196,9 @@ def _reads(mean: float | None, peak: float | None) -> Iterator[str]:
 
 
 def _other_routing(other: OtherRouting) -> Iterator[str]:
-    today = "" if other.hit_rate_today is None else f", and {other.hit_rate_today:.1%} with today's store"
-    yield f"Routed {ROUTED[other.routing]}, the engines would hit {other.hit_rate_without_store:.1%} without a store{today}."
+    today = "" if other.hit_rate_today is None else f", and {other.hit_rate_today:.1%} with the current store"
+    without = f"{other.hit_rate_without_store:.1%} without a store"
+    yield f"Routed {ROUTED[other.routing]}, the engines would have a hit rate of {without}{today}."
     if other.hit_rate_today is not None and write_back_pays(other.hit_rate_today, other.hit_rate_today_with_write_back):
         yield f"Write-back would raise that to {other.hit_rate_today_with_write_back:.1%}."
     yield f"--routing {other.routing} shows those tables."
