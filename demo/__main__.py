@@ -75,6 +75,7 @@ def plan_from(options: argparse.Namespace, folder: Path) -> Plan:
         num_prompts=options.prompts or (12 if options.quick else 24),
         max_new_tokens=options.new_tokens or (32 if options.quick else 48),
         pool_blocks=options.pool_blocks or (48 if options.quick else 64),
+        single_prompt=True,
         store_delay_ms=options.store_delay,
         speculative=options.speculative_config,
         trace_dir=str((options.trace or folder / "trace").resolve()),
@@ -98,6 +99,8 @@ def run(options: argparse.Namespace, folder: Path) -> bool:
     if options.json:
         options.json.write_text(json.dumps(values, indent=2) + "\n")
     print(f"\n{report.table(values)}\n")
+    if values["single_prompt"]:
+        print(f"{report.gain(values['single_prompt'])}\n")
     for fault in values["faults"]:
         say(f"wrong: {fault}")
     print("all of it holds" if values["ok"] else "something is wrong: see above")

@@ -9,13 +9,16 @@ from harness.plan import BLOCK_SIZE, Plan
 
 Row = tuple[str, str]
 ACCEPTED_LESS = 0.01  # share of the drafted tokens: preempted requests draft some of them again
+BAR_WIDTH = 40
 
 
 def summarize(plan: Plan, runs: Mapping[str, dict[str, Any]], findings: dict[str, Any] | None) -> dict[str, Any]:
-    """The run as one flat JSON object. ``runs``: ``reference``, ``cold`` and, unless only that was asked for, ``warm``."""
+    """The run as one JSON object. ``runs``: ``reference``, ``cold`` and, unless only that was asked for, ``warm``."""
     reference, cold, warm = runs["reference"], runs["cold"], runs.get("warm")
     checked = [run for run in (cold, warm) if run is not None]
     snapshots = [run["snapshot"] for run in checked]
+    different = sum(count_different(run, reference) for run in checked)
+    finish_reasons = [reason for run in checked for reason in (*run["finish_reasons"], run["single"]["finish_reason"])]
     values: dict[str, Any] = {
         "tensor_parallel": plan.tensor_parallel,
         "dtype": plan.dtype,
@@ -26,17 +29,16 @@ def summarize(plan: Plan, runs: Mapping[str, dict[str, Any]], findings: dict[str
         "prompt_tokens": sum(map(len, reference["prompts"])),
         "new_tokens": sum(map(len, reference["tokens"])),
         "pool_tokens": plan.pool_blocks * BLOCK_SIZE,
-        "outputs_equal": all(run["tokens"] == reference["tokens"] for run in checked),
-        "outputs_different": sum(
-            one != other for run in checked for one, other in zip(run["tokens"], reference["tokens"], strict=True)
-        ),
-        "requests_failed": sum(reason != "length" for run in checked for reason in run["finish_reasons"]),
+        "outputs_equal": not different,
+        "outputs_different": different,
+        "requests_failed": sum(reason != "length" for reason in finish_reasons),
         "hit_tokens": warm["hit_tokens"] if warm else cold["hit_tokens"],
         "hit_tokens_cold": cold["hit_tokens"],
         "preemptions": sum(run["preemptions"] for run in checked),
         "ttft_cold_s": cold["ttft_s"],
         "ttft_warm_s": warm["ttft_s"] if warm else None,
         "ttft_reference_s": reference["ttft_s"],
+        "single_prompt": prefill_and_hit(cold["single"], warm["single"]) if warm else None,
         "drafts_accepted": [run["drafts_accepted"] / max(1, run["drafts"]) for run in (reference, *checked)],
         "store_jobs": add_counts(snapshot["store_jobs"] for snapshot in snapshots),
         "load_jobs": add_counts(snapshot["load_jobs"] for snapshot in snapshots),
@@ -61,6 +63,22 @@ def summarize(plan: Plan, runs: Mapping[str, dict[str, Any]], findings: dict[str
     values["faults"] = faults(values)
     values["ok"] = not values["faults"]
     return values
+
+
+def count_different(run: Mapping[str, Any], reference: Mapping[str, Any]) -> int:
+    """How many of a run's outputs differ from those of the reference."""
+    in_batch: int = sum(one != other for one, other in zip(run["tokens"], reference["tokens"], strict=True))
+    return in_batch + int(run["single"]["tokens"] != reference["single"]["tokens"])
+
+
+def prefill_and_hit(cold: Mapping[str, Any], warm: Mapping[str, Any]) -> dict[str, Any]:
+    """The figures of the prompt that the cold engine computed alone, and that the warm engine loaded alone."""
+    return {
+        "prompt_tokens": len(warm["prompt"]),
+        "hit_tokens": warm["hit_tokens"],
+        "ttft_cold_s": cold["ttft_s"],
+        "ttft_warm_s": warm["ttft_s"],
+    }
 
 
 def add_counts(counts: Iterable[Mapping[str, int]]) -> dict[str, int]:
@@ -95,7 +113,7 @@ def table(values: Mapping[str, Any]) -> str:
         ("prompts", f"{values['prompts']} (greedy, {values['new_tokens']} new tokens, {values['dtype']})"),
         ("prompt tokens", f"{values['prompt_tokens']} (the KV pool holds {values['pool_tokens']})"),
         ("tokens hit in the store", hits(values)),
-        ("TTFT, median", ttft(values)),
+        ("median TTFT of the batch", ttft(values)),
         ("outputs equal", equal(values)),
         *([("drafts accepted", shares(values["drafts_accepted"]))] if any(values["drafts_accepted"]) else []),
         ("preemptions", str(values["preemptions"])),
@@ -106,6 +124,23 @@ def table(values: Mapping[str, Any]) -> str:
         ("objects audited / poisoned", audited(values)),
     ]
     return aligned(rows, "  ")
+
+
+def gain(single: Mapping[str, Any]) -> str:
+    """Two bars that compare the prefill of the single prompt with its hit."""
+    cold_s, warm_s = single["ttft_cold_s"], single["ttft_warm_s"]
+
+    def row(name: str, seconds: float, remark: str = "") -> list[str]:
+        bar = "#" * max(1, round(BAR_WIDTH * seconds / max(cold_s, warm_s)))
+        return [name, f"{seconds * 1000:6,.0f} ms", f"{bar}  {remark}"]
+
+    speed = f"{cold_s / warm_s:.1f} times as fast" if single["hit_tokens"] else "no hit"
+    rows = [
+        row("cold engine: full prefill", cold_s),
+        row(f"warm engine: {single['hit_tokens']:,} tokens from the store", warm_s, speed),
+    ]
+    title = f"Time to first token of one {single['prompt_tokens']:,}-token prompt, without a queue:"
+    return f"  {title}\n{aligned(rows, '    ')}"
 
 
 def shares(accepted: Iterable[float]) -> str:
@@ -125,7 +160,7 @@ def hits(values: Mapping[str, Any]) -> str:
 def ttft(values: Mapping[str, Any]) -> str:
     warm = values["ttft_warm_s"]
     times = f"{values['ttft_cold_s']:.2f} s cold" + (f" / {warm:.2f} s warm" if warm is not None else "")
-    return f"{times} (all prompts arrive at once, so most of it is waiting for a turn)"
+    return f"{times} (mostly queueing, because all prompts arrive at once)"
 
 
 def equal(values: Mapping[str, Any]) -> str:

@@ -108,6 +108,8 @@ class Driver:
         strange = len(sequences) - len(reference["prompts"])
         if not strange:
             return reference["dump"]  # type: ignore[no-any-return]
+        if self.plan.single_prompt:
+            sequences.add(tuple(reference["single"]["prompt"]))
         self.tell("reference", f"once more, for the KV of {strange} sequences that came out differently")
         again = self.engine(
             "reference", name="reference-again", dump_dir=str(self.folder), prefill=sorted(map(list, sequences))

@@ -15,7 +15,7 @@ from typing import Any
 
 from harness.plan import BLOCK_SIZE, MAX_BATCHED_TOKENS, MAX_MODEL_LEN, MAX_NUM_SEQS, Plan
 from harness.progress import Progress, child_main
-from harness.prompts import token_prompts
+from harness.prompts import long_prompt, token_prompts
 
 IDLE_BOUND_S = 120.0  # how long the engine may take to go idle after the last output
 
@@ -34,6 +34,17 @@ class Order:
     prefill: list[list[int]] = dataclasses.field(default_factory=list)
 
 
+def initialize_mkl() -> None:
+    """Let MKL choose its vector math kernels on one thread (pytorch/pytorch#188792).
+
+    If two threads make the first call together, one may get a less accurate kernel. In an engine, that call computes the
+    cosines of the rotary embedding, so the error would reach every block of KV.
+    """
+    import torch
+
+    torch.ones(1).cos()
+
+
 def build(order: Order, **options: Any) -> Any:
     """The engine. ``options`` are arguments of vLLM in place of the usual ones."""
     # Importing vLLM makes a million objects that stay. Searching them for garbage would take a quarter of the time.
@@ -43,6 +54,7 @@ def build(order: Order, **options: Any) -> Any:
 
     gc.freeze()
     gc.enable()
+    initialize_mkl()
 
     if on_gpu := current_platform.is_cuda():
         os.environ.setdefault("VLLM_KV_CACHE_LAYOUT", "LBHNC")  # the audit reads one head after the other, as on a CPU
@@ -111,6 +123,22 @@ class Run:
                     finished[int(output.request_id)] = output
                     self.progress.send("finished", count=len(finished), total=len(prompts), snapshot=self.snapshot())
         return [finished[number] for number in range(len(prompts))]
+
+    def serve_alone(self, prompt: list[int]) -> dict[str, Any]:
+        """Serve one prompt on an idle engine, so that its time to first token includes no queue."""
+        self.go_idle()
+        self.add("alone", prompt, 1)
+        outputs: list[Any] = []
+        while self.engine.has_unfinished_requests():
+            outputs += self.step()
+        [output] = outputs
+        return {
+            "prompt": prompt,
+            "tokens": list(output.outputs[0].token_ids),
+            "finish_reason": output.outputs[0].finish_reason,
+            "hit_tokens": output.num_cached_tokens,
+            "ttft_s": output.metrics.first_token_latency,
+        }
 
     def snapshot(self) -> dict[str, Any]:
         """What the connector holds and has done; nothing without a connector."""
@@ -218,11 +246,14 @@ def run(told: dict[str, Any], progress: Progress) -> dict[str, Any]:
             "tokens": [list(output.outputs[0].token_ids) for output in outputs],
             "finish_reasons": [output.outputs[0].finish_reason for output in outputs],
             "ttft_s": statistics.median(output.metrics.first_token_latency for output in outputs),
+            "hit_tokens": job.counters()["hit_tokens"],
         }
+        if order.plan.single_prompt:
+            result["single"] = job.serve_alone(long_prompt(job.llm.get_tokenizer()))
     result["idle"], result["idle_after_s"] = job.go_idle()
     if order.dump_dir:
         result["dump"] = job.dump(order.dump_dir)
-    return result | job.end()
+    return job.end() | result  # the hits are those of the batch, without the single prompt
 
 
 if __name__ == "__main__":

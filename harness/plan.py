@@ -19,6 +19,9 @@ TOLERANCE = 1e-3  # of the audit, with float32
 DELAY_MS = "DEMO_STORE_DELAY_MS"  # environment: how long each store operation of a rank waits first
 FAULT_SEED = "DEMO_FAULT_SEED"  # environment: what the faults of ChaoticConnector are drawn from
 SEGMENT_BYTES = 2 << 30  # the local store's memory: room for everything, so nothing is evicted there either
+SHARED_CORES = {"OMP_WAIT_POLICY": "passive"}
+"""By default, an OpenMP thread spins while it waits for the others. On a busy host, it then spends its time slice waiting for
+a thread that has no core, once for each operator of the model."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,6 +34,7 @@ class Plan:
     num_prompts: int = 24
     max_new_tokens: int = 48
     pool_blocks: int = 64
+    single_prompt: bool = False  # after the batch, each engine serves one long prompt alone, to time it without a queue
     dtype: str = "float32"
     connector: str | None = None  # "module:Class", another class to test; None: kvledger by its registered name
     store_delay_ms: int = 0
@@ -55,6 +59,8 @@ class Plan:
             facts.append(cuda)
         if self.speculative:
             facts.append(json.dumps(self.speculative))
+        if self.single_prompt:
+            facts.append("single prompt")
         return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:12]
 
     @property
@@ -103,7 +109,7 @@ class Plan:
         }
         if self.tensor_parallel > 1 and "VLLM_CPU_OMP_THREADS_BIND" not in os.environ:
             values["VLLM_CPU_OMP_THREADS_BIND"] = "|".join(map(str, self.cores()))
-        return {**os.environ, **values}
+        return {**SHARED_CORES, **os.environ, **values}
 
     def cores(self) -> list[int]:
         """One core per rank."""

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 TEXTS = Path(__file__).parent / "texts"
+LONG_PROMPT_TOKENS = 1000
 
 SYSTEM = (
     "You are a careful reader who helps people to understand texts from earlier centuries. You are given one "
@@ -45,13 +46,17 @@ REMARKS = (
 )
 
 
+def read_documents() -> list[str]:
+    return [path.read_text(encoding="utf-8").strip() for path in sorted(TEXTS.glob("*.txt"))]
+
+
 def conversations(count: int) -> list[list[dict[str, str]]]:
     """``count`` chats: two about a document, then a short one without, and so on.
 
     Each document comes back with another question after all others had a turn, so that a small pool has often dropped
     its blocks by then. The short chats fill the pool to the brim, so that a running request that grows finds no block
     and something has to be preempted."""
-    documents = [path.read_text(encoding="utf-8").strip() for path in sorted(TEXTS.glob("*.txt"))]
+    documents = read_documents()
     long_chats = (
         f"{document}\n\nQuestion: {question}" for question, document in itertools.product(QUESTIONS, documents)
     )
@@ -70,3 +75,9 @@ def token_prompts(tokenizer: Any, count: int) -> list[list[int]]:
         text = tokenizer.apply_chat_template(chat, add_generation_prompt=True, tokenize=False)
         prompts.append([int(token) for token in tokenizer.encode(text, add_special_tokens=False)])
     return prompts
+
+
+def long_prompt(tokenizer: Any) -> list[int]:
+    """The documents in a row. It has no system prompt, so that it shares no block with the chats."""
+    tokens = tokenizer.encode("\n\n".join(read_documents()), add_special_tokens=False)
+    return [int(token) for token in tokens[:LONG_PROMPT_TOKENS]]

@@ -38,7 +38,10 @@ def assert_behaviours_of_the_model(traces: Path, engines: int) -> None:
 
 
 def test_main_job_on_two_ranks_and_then_on_one(tmp_path: Path, references: Path, traces: Path) -> None:
-    assert_all_holds(*run_demo(tmp_path, references, "--trace", str(traces), "--tp", "2", "--warm-tp", "1"))
+    code, values, output = run_demo(tmp_path, references, "--trace", str(traces), "--tp", "2", "--warm-tp", "1")
+    assert_all_holds(code, values, output)
+    assert (values["single_prompt"]["prompt_tokens"], values["single_prompt"]["hit_tokens"]) == (1000, 992)
+    assert "992 tokens from the store" in output
     assert_behaviours_of_the_model(traces, engines=2)  # cold and warm
 
 

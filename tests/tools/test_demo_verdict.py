@@ -102,9 +102,13 @@ def engine_run(**changes: Any) -> dict[str, Any]:
     run = {
         "prompts": [[1, 2]], "tokens": [[3]], "finish_reasons": ["length"], "hit_tokens": 32, "preemptions": 1,
         "ttft_s": 0.5, "idle": True, "idle_after_s": 0.0, "longest_step_s": 0.1, "snapshot": snapshot,
-        "drafts": 0, "drafts_accepted": 0,
+        "drafts": 0, "drafts_accepted": 0, "single": single(),
     }  # fmt: skip
     return run | changes
+
+
+def single(**changes: Any) -> dict[str, Any]:
+    return {"prompt": [5] * 1000, "tokens": [6], "finish_reason": "length", "hit_tokens": 0, "ttft_s": 2.0} | changes
 
 
 def verdict(poisoned: int = 0, audited: int = 4, **changes: Any) -> dict[str, Any]:
@@ -126,6 +130,8 @@ def test_good_run_has_no_fault() -> None:
     [
         ({"tokens": [[4]]}, "outputs differ"),
         ({"finish_reasons": ["error"]}, "did not finish"),
+        ({"single": single(tokens=[7])}, "outputs differ"),
+        ({"single": single(finish_reason="error")}, "did not finish"),
         ({"idle": False}, "idle"),
         ({"hit_tokens": 0}, "served from the store"),
         ({"preemptions": 0}, "no preemption"),
@@ -140,6 +146,23 @@ def test_each_fault_is_seen(changes: dict[str, Any], word: str) -> None:
     assert values["ok"] is False
     assert any(word in fault for fault in values["faults"]), values["faults"]
     assert report.table(values)
+
+
+def test_the_bars_compare_the_prefill_of_one_prompt_with_its_hit() -> None:
+    _, prefill, hit = report.gain(verdict(single=single(hit_tokens=992, ttft_s=0.1))["single_prompt"]).splitlines()
+    assert prefill.endswith("2,000 ms  " + "#" * 40)
+    assert hit.endswith("992 tokens from the store     100 ms  ##  20.0 times as fast")
+
+
+def test_a_single_prompt_without_a_hit_claims_no_gain() -> None:
+    assert report.gain(verdict(single=single(ttft_s=1.0))["single_prompt"]).endswith("no hit")
+
+
+def test_engines_do_not_spin_on_shared_cores_unless_the_user_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
+    assert Plan(model="m").environment()["OMP_WAIT_POLICY"] == "passive"
+    monkeypatch.setenv("OMP_WAIT_POLICY", "active")
+    assert Plan(model="m").environment()["OMP_WAIT_POLICY"] == "active"
 
 
 def test_of_a_dead_store_neither_hits_nor_audit_are_asked() -> None:
