@@ -101,11 +101,13 @@ def impossible_causes(
     options = {name for turn in turns for name in turn.options}
     forbids_saves = options & {"store", "max_store_tokens"} or "kv_consumer" in setup.roles
     may_evict = setup.full_store or setup.asks_for_write_back or any(turn.popular for turn in turns)
+    may_change = any(turn.pictures for turn in turns)  # only a picture changes within a text
     is_possible = {
         "other_keys weights": has_new_keys,
         "other_keys adapter": any(turn.adapter for turn in turns),
         "other_keys salt": any(turn.salt for turn in turns),
-        "changed": any(turn.pictures for turn in turns),  # only a picture changes within a text
+        "changed": may_change,
+        "changed in_other_prompts": may_change,
         "evicted": may_evict or may_lose or has_new_keys or _may_lack_state(clients),
         "never_stored forbidden": forbids_saves or is_muted,
         "never_stored concurrent": any(turn.starts != "idle" for turn in turns),

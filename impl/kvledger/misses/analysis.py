@@ -11,13 +11,12 @@ from typing import NamedTuple
 
 from kvledger.misses.causes import Cause, Part, Position
 from kvledger.misses.matches import KnownText, Match, Prefix, shift_of
+from kvledger.misses.patterns import SMALL_SHIFT, pattern_of
 from kvledger.sizing.format import WINDOW, Prefill
 from kvledger.sizing.trace import ID_BYTES, Request, Trace
 
 STORE_LACKS_BLOCK = frozenset({"not_stored", "engine_alone", "no_state", "too_short", "too_slow", "disk_too_slow"})
 """With these reasons, the lookup has shown that the store has no more than `Prefill.stored`."""
-SMALL_SHIFT = 2 * WINDOW
-"""Positions of marks are rounded, and a nonce varies in its length."""
 STEP_TOKENS = 20
 """An engine computes at least so many tokens of a prompt in the time of one token of an answer."""
 SAVE_MS = 1000
@@ -26,7 +25,9 @@ SAVE_MS = 1000
 class _Source(NamedTuple):
     """The earlier request from which a known text comes."""
 
+    number: int
     request: Request
+    prefill: Prefill
     shared_blocks: int
     shift: int
 
@@ -62,7 +63,7 @@ class Analysis:
     def _missed_prefix(self, request: Request, prefill: Prefill, prefix: Prefix) -> Iterator[Part]:
         first = prefill.hit + prefill.replayed  # no hit would save these tokens
         if prefill.reason not in STORE_LACKS_BLOCK or not prefix.owner:
-            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - first)
+            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - first, prefix.owner)
             return
         begin = min(max(first, prefill.stored), prefix.end)
         owner, earlier = self._earlier(prefix.owner)
@@ -72,12 +73,12 @@ class Analysis:
         )  # a request stores a state behind its prompt's last whole block
         if prefill.reason == "no_state" and first < owners_state <= prefix.end:
             begin = first
-        yield Part(Cause.NOT_LOADED, prefill.reason, begin - first)
+        yield Part(Cause.NOT_LOADED, prefill.reason, begin - first, prefix.owner)
         if begin // block == prefix.end // block and not prefix.is_whole_prompt:  # a fork within a block
-            yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin)
+            yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin, prefix.owner)
         else:
             detail = self._eviction_detail(request, owner)
-            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix.end, detail)
+            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix, detail)
 
     def _eviction_detail(self, request: Request, owner: Request) -> str:
         """With write-back, no record tells whether the store ever had a block."""
@@ -106,7 +107,8 @@ class Analysis:
         position = self._first_change(request, prefix, source) or position
         if version := _id_at(request, source.shared_blocks):
             self._changes[version] = position
-        yield Part(Cause.CHANGED, "", text.tokens, position, source.shift < 0)
+        pattern = pattern_of(prefill.marks, source.prefill, source.request.tokens, position, prefix.end, source.shift)
+        yield Part(Cause.CHANGED, "", text.tokens, source.number, position, pattern)
 
     def _source(self, request: Request, prefix: Prefix, text: KnownText) -> _Source:
         """Usually the request that has last computed the text. But all conversations may end with the same short reminder."""
@@ -119,12 +121,14 @@ class Analysis:
         ):
             previous, of_previous = self._earlier(prefix.owner)
             if (shift := shift_of(text, of_previous.marks)) is not None:
-                return _Source(previous, _shared_blocks(request, previous), shift)
-        return _Source(last, shared_blocks, shift_of(text, earlier.marks) or 0)
+                return _Source(prefix.owner, previous, of_previous, _shared_blocks(request, previous), shift)
+        return _Source(text.middle_owner, last, earlier, shared_blocks, shift_of(text, earlier.marks) or 0)
 
     def _first_change(self, request: Request, prefix: Prefix, source: _Source) -> Position | None:
         """A prompt may begin like a stored version, as with an earlier order of tools. Its known prefix then passes the change."""
         if prefix.end == source.shared_blocks * request.block_tokens:
+            return None
+        if prefix.owner == source.number:  # the prompts are equal up to there, so the change has moved on
             return None
         related = [request, source.request]
         if prefix.owner:
@@ -140,26 +144,28 @@ class Analysis:
             return
         for detail, field in (("weights", "weights"), ("adapter", "adapter"), ("salt", "tenant")):
             if getattr(earlier, field) != getattr(prefill, field):
-                yield Part(Cause.OTHER_KEYS, detail, text.tokens)
+                yield Part(Cause.OTHER_KEYS, detail, text.tokens, text.middle_owner)
                 return
 
 
 def _not_in_store(
-    admitted_at_ms: float, owner: Request, earlier: Prefill, begin: int, end: int, eviction_detail: str
+    admitted_at_ms: float, owner: Request, earlier: Prefill, begin: int, prefix: Prefix, eviction_detail: str
 ) -> Iterator[Part]:
     """The store lacks these tokens of an earlier request."""
+    end = prefix.end
     saved_end = max(begin, min(end, earlier.saved))
     if saved_end < min(end, begin + earlier.fine_tokens):  # the last tokens before the limit have filled no block
         saved_end = begin
-    yield Part(Cause.NEVER_STORED, "answer" if earlier.saved >= owner.tokens else "forbidden", end - saved_end)
+    why_not_saved = "answer" if earlier.saved >= owner.tokens else "forbidden"
+    yield Part(Cause.NEVER_STORED, why_not_saved, end - saved_end, prefix.owner)
     idle_ms = admitted_at_ms - owner.at_ms - earlier.ended_ms
     evicted_end = saved_end
     may_wait_for_save = eviction_detail != "or_in_other_engine"  # otherwise a later request would miss, too
     if may_wait_for_save and idle_ms < 0 and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
         was_admitted_first = owner.at_ms + earlier.admitted_ms <= admitted_at_ms
         evicted_end = max(begin, min(saved_end, earlier.hit)) if was_admitted_first else begin
-    yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end)
-    yield Part(Cause.EVICTED, eviction_detail, evicted_end - begin, idle_s=max(0, idle_ms) / 1000)
+    yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end, prefix.owner)
+    yield Part(Cause.EVICTED, eviction_detail, evicted_end - begin, prefix.owner, idle_s=max(0, idle_ms) / 1000)
 
 
 def _computed_at_ms(request: Request, prefill: Prefill) -> float:

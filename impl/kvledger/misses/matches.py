@@ -31,6 +31,8 @@ class Prefix(NamedTuple):
     owner: int
     is_whole_prompt: bool
     """Whether the prefix covers the owner's prompt, as far as ids can tell."""
+    of_owner: int
+    """So many tokens are surely the owner's."""
 
 
 class KnownText(NamedTuple):
@@ -104,6 +106,7 @@ class Matcher:
             ends[rows[known]] = positions[known]  # the last value of a row stays
             owners[rows[known]] = earlier[known]
 
+        of_owners = ends.tolist()
         in_store = np.minimum([_found(one.prefill) for one in batch], tokens)
         is_lost = ends > in_store
         ends = np.maximum(ends, in_store)
@@ -111,7 +114,7 @@ class Matcher:
         # The last tokens of the owner's prompt or answer have no id, and share the fate of the tokens before them.
         owner_ends = np.where(ends > self._tokens[owners], self._with_answer[owners], self._tokens[owners])
         ends = np.where(is_lost & (owner_ends < ends + fine_tokens), np.clip(owner_ends, ends, tokens), ends)
-        return list(map(Prefix, ends.tolist(), owners.tolist(), is_whole_prompt.tolist()))
+        return list(map(Prefix, ends.tolist(), owners.tolist(), is_whole_prompt.tolist(), of_owners))
 
 
 def _found(prefill: Prefill) -> int:

@@ -1,8 +1,11 @@
 """Goes through all requests of some records."""
 
+from array import array
 from collections.abc import Iterator
 
 from kvledger.misses.analysis import Analysis
+from kvledger.misses.groups import Groups
+from kvledger.misses.incidents import IncidentFinder
 from kvledger.misses.matches import Match, Matcher, Recorded
 from kvledger.misses.tally import Period, Tallies, Tally
 from kvledger.sizing.format import FINE_TOKENS
@@ -21,26 +24,33 @@ BATCH_BYTES = 1 << 18
 
 def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> Tallies:
     """Leaves out the requests without a `prefill`."""
-    tallies = Tallies(warnings=list(trace.warnings))
+    arrivals_ms = array("d", [0]) * (len(trace) + 1)
+    tallies = Tallies(arrivals_ms=arrivals_ms, warnings=list(trace.warnings))
     analysis = Analysis(trace)
+    groups = Groups(len(trace), tallies)
+    finder = IncidentFinder(len(trace), trace.facts.values())
     period_requests = max(LEAST_PERIOD, -(-len(trace) // PERIODS))
     first_ms = None
-    for (_, request, prefill), match in _matches(trace, progress):
+    for index, (one, match) in enumerate(_matches(trace, progress)):
+        number, request, prefill = one
         parts = analysis.split(request, prefill, match)
-        if tallies.whole.requests % period_requests == 0:
-            tallies.periods.append(Period())
+        if index % period_requests == 0:
+            tallies.periods.append(Period(request.at_ms))
         tallies.periods[-1].add(request.tokens, parts)
-        tallies.whole.add(request.tokens, parts)
-        if by_tenant:
-            _of_tenant(tallies, prefill.tenant).add(request.tokens, parts)
+        tenant = _row_of_tenant(tallies, prefill.tenant) if by_tenant else None
+        groups.add(number, match.prefix.owner, tenant, request.tokens, parts)
+        finder.add(one, match.prefix, parts)
+        arrivals_ms[number] = request.at_ms
         tallies.engines.add(request.engine)
         if first_ms is None:
             first_ms = request.at_ms
         tallies.seconds = (request.at_ms - first_ms) / 1000
+    groups.close()
+    tallies.incidents = finder.found()
     if without_hit := len(trace) - tallies.whole.requests:
         tallies.warnings.append(
-            f"{without_hit:,} requests are left out, because kvledger 0.6.0 or another program has recorded them; "
-            "name only their files to see what they allow"
+            f"{without_hit:,} requests are left out because kvledger 0.6.0 or another program logged them; "
+            "pass only their files to analyze them separately"
         )
     if tallies.whole.prompt_tokens < SHORT_PROMPT * tallies.whole.requests:
         tallies.warnings.append(
@@ -72,10 +82,10 @@ def _batches(trace: Trace) -> Iterator[list[Recorded]]:
         yield batch
 
 
-def _of_tenant(tallies: Tallies, tenant: str) -> Tally:
+def _row_of_tenant(tallies: Tallies, tenant: str) -> str:
     by_tenant = tallies.by_tenant
     if tenant not in by_tenant and len(by_tenant) >= MOST_TENANTS:
         tenant = OTHER_TENANTS
     if tenant not in by_tenant:
         by_tenant[tenant] = Tally()
-    return by_tenant[tenant]
+    return tenant

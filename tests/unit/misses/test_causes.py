@@ -64,8 +64,8 @@ def test_agents_that_only_append_compute_only_new_text(fleets, block):
 @pytest.mark.parametrize(
     ("rewrite", "position", "remedy"),
     [
-        (nonce, 12, "Move a time"),
-        (late_nonce, 650, "Move a time"),
+        (nonce, 12, "fixed text first"),
+        (late_nonce, 650, "fixed text first"),
         (reordered_tools, SYSTEM, "one order"),
         (fewer_tools, SYSTEM, "removes text"),
         (dropped_reasoning, None, "removes text"),
@@ -92,7 +92,7 @@ def test_a_small_store_evicts(fleets, store_tokens):
     assert tokens_of(report) == pytest.approx(
         {"new": unavoidable, "evicted": report["computed_tokens"] - unavoidable}, rel=0.02
     )
-    assert report["verdict"]["text"].endswith("came back after 59 s.")
+    assert report["verdict"]["text"].endswith("since their last use was 59 s.")
 
 
 def test_evictions_and_changes_are_told_apart_in_one_record(fleets):

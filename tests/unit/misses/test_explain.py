@@ -42,12 +42,12 @@ def write(path, lines):
 
 def test_the_text_ends_with_the_largest_avoidable_cause_and_its_remedy(fleets):
     text = kvledger("explain", two_tenants(fleets()).directory, "--by-tenant").stdout
-    *_, verdict, remedy = text.splitlines()
-    assert verdict == "67% of the prefill follows a change at token 12 of otherwise equal prompts."
-    assert remedy.startswith("Compare two prompts")
-    assert re.search(
-        r"[0-9a-f]{12} +10 +0.0% +30,000 +90% behind a change at token 12\s+no cache_salt +10 +81.8%", text
-    )
+    *_, verdict, examples, remedy = text.splitlines()
+    assert verdict == "67% of the prefill is known text that comes after a change at token 12."
+    assert examples == "Examples: the requests that arrived at 2027-01-15 08:02:40.000 and 08:03:00.000 UTC."
+    assert remedy.startswith("Compare the two example prompts")
+    assert "Group" not in text
+    assert re.search(r"[0-9a-f]{12} +10 +0.0% +30,000 +90% after a change at token 12\s+no cache_salt +10 +81.8%", text)
 
 
 @pytest.mark.parametrize(

@@ -17,18 +17,20 @@ from kvledger.sizing.trace import read_trace
 
 def explain(
     records: Annotated[
-        list[Path], typer.Argument(metavar="RECORDS...", help="Request records: files or directories of record_dir.")
+        list[Path],
+        typer.Argument(metavar="RECORDS...", help="Request logs: files or directories written by record_dir."),
     ],
-    by_tenant: Annotated[bool, typer.Option("--by-tenant", help="Also split the prefill by cache_salt.")] = False,
+    by_tenant: Annotated[bool, typer.Option("--by-tenant", help="Also break the prefill down by cache_salt.")] = False,
     plot: Plot = None,
     as_json: AsJson = False,
 ) -> None:
-    """Tell why prompts miss, and what to do about it.
+    """Explain why prompts miss the cache, and what to do about it.
 
-    Set record_dir on your engines, and name the request records of all engines of a store. The command splits their prefill
-    into new text, evicted prompts, changed prompts, and further causes. It ends with the largest cause that you can avoid.
+    Set record_dir on your engines, then pass the request logs of all engines that share a store. The command breaks their
+    prefill down into new text, evicted prompts, changed prompts and other causes. It groups its findings by shared prefix,
+    and ends with the largest cause that you can avoid.
 
-    The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for a wrong argument.
+    The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for an invalid argument.
     """
     from kvledger.misses.records import tally_records  # other commands start without NumPy
 

@@ -1,5 +1,6 @@
 """A report of `kvledger explain` as a picture: the causes, and below them the tenants or the course of time."""
 
+import math
 import textwrap
 from collections.abc import Sequence
 from itertools import accumulate
@@ -7,11 +8,10 @@ from operator import add
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import MaxNLocator
 
 from kvledger.cli.explain.report import Report
 from kvledger.cli.explain.show import MOST_TENANTS, name_of
-from kvledger.cli.explain.words import words_of
+from kvledger.cli.explain.words import when, words_of
 from kvledger.misses.causes import Cause
 from kvledger.misses.tally import Period
 
@@ -24,6 +24,7 @@ COLOURS = {
     Cause.OTHER_KEYS: "#cc79a7",
 }
 MOST_CAUSES = 12
+MOST_TIMES = 4
 ROW_INCHES = 0.3
 
 
@@ -32,10 +33,10 @@ def draw(report: Report, periods: Sequence[Period]) -> Figure:
     if report.tenants:
         heights.append(ROW_INCHES * max(2, len(report.tenants[:MOST_TENANTS])))
     elif periods:
-        heights.append(2.0)
+        heights.append(2.2)
     figure = Figure(figsize=(8, 0.5 + sum(heights) + 0.6 * len(heights)), layout="constrained")
     rows = figure.subplots(len(heights), squeeze=False, height_ratios=heights)[:, 0]
-    figure.suptitle(textwrap.fill(report.verdict.text, 90) if report.verdict else "The prefill by its cause", size=11)
+    figure.suptitle(textwrap.fill(report.verdict.text, 90) if report.verdict else "Prefill by cause", size=11)
     _draw_causes(rows[0], report)
     if report.tenants:
         _draw_tenants(rows[1], report)
@@ -77,7 +78,12 @@ def _draw_periods(axes: Axes, periods: Sequence[Period]) -> None:
         top = list(map(add, bottom, heights))
         axes.stairs(top, edges, baseline=bottom, fill=True, color=colour, linewidth=0)
         bottom = top
-    axes.xaxis.set_major_locator(MaxNLocator(5, integer=True))
-    axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.set(xlim=(0, edges[-1]), xlabel="requests in the order of time", ylabel="prefill,\n% of prompt tokens")
+    ticks = range(0, len(periods), math.ceil(len(periods) / MOST_TIMES))
+    labels = [when(periods[tick].begin_ms)[: len("YYYY-MM-DD hh:mm:ss")].replace(" ", "\n") for tick in ticks]
+    axes.set_xticks([edges[tick] for tick in ticks], labels)
+    axes.set(
+        xlim=(0, edges[-1]),
+        xlabel="requests in order of arrival (times in UTC)",
+        ylabel="prefill\n(% of prompt tokens)",
+    )
     axes.set_ylim(bottom=0)

@@ -1,21 +1,17 @@
 """What `kvledger explain` says of its tallies. The fields of `Report` are those of `--json`."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-from kvledger.cli import units
-from kvledger.cli.explain.words import ONE_PLACE, REMOVED_TEXT, where, words_of
-from kvledger.misses.causes import Cause, Position
-from kvledger.misses.tally import Tallies, Tally, quantile
+from kvledger.cli.explain.verdict import MOSTLY, Verdict, verdict_of
+from kvledger.cli.explain.words import words_of
+from kvledger.misses.causes import Cause
+from kvledger.misses.tally import Tallies, Tally
 
-NOTABLE = 0.05
-"""A smaller share of the prefill gets no verdict."""
-OF_COLD_START = frozenset({"concurrent", "no_state"})
-"""These details hit a few requests for each new system prompt. They get a verdict only if they are frequent or large."""
-FREQUENT = 10
-LARGE = 0.25
-MOST_CHANGES = 3
-MOSTLY = 0.75
+MOST_GROUPS = 20
+LEAST_GROUP = 0.005
+"""A group is listed if its verdict has at least this share of the whole prefill."""
+REASONS_OF_REQUEST = frozenset({"no_state", "request_option", "needs_all_tokens", "unknown_input"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,14 +34,14 @@ class Change:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
-    cause: Cause
-    detail: str
+class Incident:
+    kind: str
+    """Either `loss` or `outage`."""
+    begin: int
+    end: int
+    """Both are timestamps like those of the records."""
+    tokens: int
     share: float
-    position: int | None
-    """Of a change that causes most of `share`."""
-    text: str
-    remedy: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,22 +67,34 @@ class Report(Split):
     simulated: bool
     """Whether the records lack the real hits."""
     tenants: list[Tenant]
+    groups: list[Split]
+    """Requests with a shared prefix, if their client can avoid some prefill. The largest verdict comes first."""
+    incidents: list[Incident]
     warnings: list[str]
 
 
 def make_report(tallies: Tallies) -> Report:
-    tenants = [Tenant(tenant=name, **_split(tally)) for name, tally in tallies.by_tenant.items()]
+    tenants = [
+        Tenant(tenant=name, **_split(tally, verdict_of(tally, tallies))) for name, tally in tallies.by_tenant.items()
+    ]
+    groups = _groups(tallies)
     return Report(
-        **_split(tallies.whole),
+        **_split(tallies.whole, _with_groups(verdict_of(tallies.whole, tallies), groups, tallies.whole)),
         seconds=tallies.seconds,
         engines=len(tallies.engines),
         simulated=tallies.is_simulated,
         tenants=sorted(tenants, key=lambda tenant: -tenant.computed_tokens),
+        groups=groups,
+        incidents=_incidents(tallies),
         warnings=tallies.warnings,
     )
 
 
-def _split(tally: Tally) -> dict[str, Any]:
+def avoidable_tokens(split: Split) -> int:
+    return round(split.verdict.share * split.computed_tokens) if split.verdict else 0
+
+
+def _split(tally: Tally, verdict: Verdict | None) -> dict[str, Any]:
     computed = tally.tokens.total()
     causes = [
         Share(cause=cause, detail=detail, tokens=tokens, share=tokens / computed)
@@ -95,45 +103,56 @@ def _split(tally: Tally) -> dict[str, Any]:
     ]
     changes = [
         Change(position=position.first, end=position.end, tokens=tokens, share=tokens / computed)
-        for position, tokens in tally.changes(MOST_CHANGES)
+        for position, tokens in tally.changes()
     ]
-    avoidable = [row for row in causes if _needs_verdict(row, tally)]
     return {
         "requests": tally.requests,
         "prompt_tokens": tally.prompt_tokens,
         "computed_tokens": computed,
         "causes": causes,
         "changes": changes,
-        "verdict": _verdict(avoidable[0], changes, tally) if avoidable else None,
+        "verdict": verdict,
     }
 
 
-def _needs_verdict(row: Share, tally: Tally) -> bool:
-    is_cold_start = row.detail in OF_COLD_START and tally.requests_by_detail[row.detail] < FREQUENT
-    least = LARGE if is_cold_start else NOTABLE
-    return row.cause is not Cause.NEW and row.share >= least
+def _groups(tallies: Tallies) -> list[Split]:
+    least = max(1, LEAST_GROUP * tallies.whole.tokens.total())
+    large = [tally for tally in tallies.groups if tally.tokens.total() >= least]
+    groups = [Split(**_split(tally, verdict_of(tally, tallies, _is_up_to_client))) for tally in large]
+    groups.sort(key=avoidable_tokens, reverse=True)
+    return [group for group in groups if avoidable_tokens(group) >= least][:MOST_GROUPS]
 
 
-def _verdict(largest: Share, changes: list[Change], tally: Tally) -> Verdict:
-    _, finding, remedy = words_of(largest.cause, largest.detail)
-    position = None
-    if largest.cause is Cause.CHANGED:
-        if 2 * changes[0].tokens > largest.tokens:
-            position = changes[0].position
-            finding = _one_change(changes[0], largest)
-            remedy = ONE_PLACE
-        if tally.behind_removed_text >= MOSTLY * largest.tokens:
-            remedy = REMOVED_TEXT
-    text = f"{largest.share:.0%} of the prefill {finding}."
-    if largest.cause is Cause.EVICTED and (idle_s := quantile(tally.evicted_tokens, 0.5)):
-        text += f" They typically came back after {units.duration(idle_s)}."
-    return Verdict(
-        cause=largest.cause, detail=largest.detail, share=largest.share, position=position, text=text, remedy=remedy
-    )
+def _is_up_to_client(cause: Cause, detail: str) -> bool:
+    """The store's troubles and new weights hit all applications alike."""
+    if cause is Cause.NOT_LOADED:
+        return detail in REASONS_OF_REQUEST
+    return cause is not Cause.EVICTED and detail != "weights"
 
 
-def _one_change(change: Change, of_all: Share) -> str:
-    place = where(Position(change.position, change.end))
-    if of_all.share - change.share < 0.01:
-        return f"follows a change {place} of otherwise equal prompts"
-    return f"follows a change of otherwise equal prompts, mostly {place}"
+def _with_groups(verdict: Verdict | None, groups: list[Split], whole: Tally) -> Verdict | None:
+    """The changes of several applications have no common remedy, so the verdict points to the largest."""
+    if verdict is None or verdict.cause is not Cause.CHANGED:
+        return verdict
+    changed = [
+        (number, group.verdict, avoidable_tokens(group))
+        for number, group in enumerate(groups, 1)
+        if group.verdict and group.verdict.cause is Cause.CHANGED
+    ]
+    if len(changed) < 2:
+        return verdict
+    number, largest, tokens = changed[0]
+    if tokens >= MOSTLY * whole.patterns.total():
+        return verdict
+    text = f"{verdict.share:.0%} of the prefill {words_of(Cause.CHANGED, '').finding}, in several groups of requests."
+    return replace(verdict, text=text, remedy=f"Start with group {number}. {largest.remedy}", examples=largest.examples)
+
+
+def _incidents(tallies: Tallies) -> list[Incident]:
+    computed = tallies.whole.tokens.total()
+    found = tallies.incidents
+    return [
+        Incident(kind=kind, begin=round(begin_ms), end=round(end_ms), tokens=tokens, share=tokens / computed)
+        for kind, incidents in (("loss", found.losses), ("outage", found.outages))
+        for begin_ms, end_ms, tokens in incidents
+    ]

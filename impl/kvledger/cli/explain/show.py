@@ -4,20 +4,22 @@ from rich.table import Table
 
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
-from kvledger.cli.explain.report import Report, Split, Tenant
-from kvledger.cli.explain.words import printable, where, words_of
-from kvledger.misses.causes import Cause, Position
+from kvledger.cli.explain.report import Report, Split, Tenant, avoidable_tokens
+from kvledger.cli.explain.verdict import NOTABLE, Verdict
+from kvledger.cli.explain.words import ABOUT_PASSAGES, printable, when, where, words_of
+from kvledger.misses.causes import PASSAGES, Cause, Position
 
 BAR = 25
 MOST_TENANTS = 20
+INCIDENTS = {"loss": ("The store lost its contents between", "and"), "outage": ("Lookups went unanswered from", "to")}
 
 
 def show(report: Report) -> None:
     requests = _count(report.requests, "request")
     console.print(f"{requests} in {units.duration(report.seconds)}, on {_count(report.engines, 'engine')}.")
-    subject = "The simulated prefill" if report.simulated else "The prefill"
+    subject = "The simulation" if report.simulated else "vLLM"
     console.print(
-        f"{subject} was {report.computed_tokens:,} of {report.prompt_tokens:,} prompt tokens, "
+        f"{subject} computed {report.computed_tokens:,} of {report.prompt_tokens:,} prompt tokens, "
         f"so the hit rate was {_hit_rate(report)}.\n"
     )
     wide_console.print(_causes(report))
@@ -25,15 +27,58 @@ def show(report: Report) -> None:
         console.print()
         wide_console.print(_tenants(report))
         if further := len(report.tenants[MOST_TENANTS:]):
-            console.print(f"--json lists {_count(further, 'further tenant')}.")
+            console.print(f"--json lists {_count(further, 'more tenant')}.")
+    _show_notes(report)
+    _show_groups(report)
     console.print()
     if report.verdict is not None:
         console.print(report.verdict.text, style="bold")
-        console.print(report.verdict.remedy)
+        _show_advice(report.verdict)
     elif report.simulated:
-        console.print("These request records show no avoidable cause. A new record would also show changed prompts.")
+        console.print("These files show no avoidable cause. New request logs would also reveal changed prompts.")
     else:
-        console.print("The prefill is mostly new text. No avoidable cause is large.")
+        console.print("No avoidable cause accounts for a significant share of the prefill.")
+
+
+def _show_notes(report: Report) -> None:
+    notes = []
+    for one in sorted(report.incidents, key=lambda one: one.begin):
+        opening, joint = INCIDENTS[one.kind]
+        times = when(one.begin, one.end, joint=joint)
+        if report.verdict is None or times not in report.verdict.text:
+            notes.append(f"{opening} {times}, which cost {one.tokens:,} tokens.")
+    notes += [
+        f"{row.share:.0%} of the prefill {ABOUT_PASSAGES}"
+        for row in report.causes
+        if (row.cause, row.detail) == (Cause.CHANGED, PASSAGES) and row.share >= NOTABLE
+    ]
+    if notes:
+        console.print("\n" + "\n".join(notes))
+
+
+def _show_groups(report: Report) -> None:
+    """A single group would only repeat the verdict, if it has the same cause."""
+    if len(report.groups) == 1 and _cause_of(report.groups[0]) == _cause_of(report):
+        return
+    if report.groups:
+        console.print("\nFindings for each group of requests with a shared prefix:")
+    for number, group in enumerate(report.groups, 1):
+        if group.verdict is not None:
+            figures = f"{_count(group.requests, 'request')}, hit rate {_hit_rate(group)}"
+            console.print(f"\nGroup {number}: {figures}, up to {avoidable_tokens(group):,} tokens to gain")
+            console.print(f"  {group.verdict.text.replace('of the prefill', 'of its prefill', 1)}")
+            _show_advice(group.verdict, "  ")
+
+
+def _cause_of(split: Split) -> tuple[Cause, str] | None:
+    return (split.verdict.cause, split.verdict.detail) if split.verdict else None
+
+
+def _show_advice(verdict: Verdict, indent: str = "") -> None:
+    if verdict.examples:
+        subject = "Example: the request" if len(verdict.examples) == 1 else "Examples: the requests"
+        console.print(f"{indent}{subject} that arrived at {when(*verdict.examples)}.")
+    console.print(indent + verdict.remedy)
 
 
 def _causes(report: Report) -> Table:
@@ -46,7 +91,7 @@ def _causes(report: Report) -> Table:
     for row in report.causes:
         label = words_of(row.cause, row.detail).label
         table.add_row(label, f"{row.tokens:,}", f"{row.share:.1%}", mark * round(BAR * row.share))
-        for change in report.changes if row.cause is Cause.CHANGED else ():
+        for change in report.changes if row.cause is Cause.CHANGED and not row.detail else ():
             place = where(Position(change.position, change.end))
             table.add_row(f"  {place}", f"{change.tokens:,}", f"{change.share:.1%}")
     return table

@@ -7,10 +7,12 @@ from kvledger.sizing.routing import Routing
 from kvledger.sizing.trace import Progress, Trace
 
 NO_HITS = (
-    "these files have no hits and no tenants, because kvledger 0.6.0 or another program has written them. "
+    "these files contain no hits or tenants because kvledger 0.6.0 or another program wrote them. "
     "The prefill is simulated, and changed prompts count as new text; record again to see all causes"
 )
-NO_SIZES = "the files do not tell the store's size, so nothing counts as evicted; `kvledger plan` takes that size"
+NO_SIZES = (
+    "the files do not include the store's size, so nothing counts as evicted; use `kvledger plan` to simulate a size"
+)
 
 
 def simulate(trace: Trace, progress: Progress) -> Tallies:
