@@ -7,20 +7,19 @@ import contextlib
 import json
 import os
 import random
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
 
-from harness.serving import NAME, free_port, running
+from harness.serving import NAME, free_port
 from kvledger import plugin
 from kvledger.local_store.attachment import running_local_store
 from kvledger.observe import metrics
 from tests.published.recipes import STORE_RECIPES
 from tests.support.packages import NIXL, folder_with
 from tests.support.releases import since
-from tests.support.tiny_servers import FLAGS, TOLERANCE, VARIABLES, TinyModel, ask, assert_same_answer
+from tests.support.tiny_servers import TOLERANCE, TinyModel, ask, assert_same_answer
 
 pytestmark = [since(36), pytest.mark.usefixtures("forked_engines")]
 
@@ -49,11 +48,8 @@ def variables(tmp_path, environment):
 
 def chat_without_connector(model, log, variables, *, repeats_answers):
     """Each turn's prompt, and the answer with vLLM's own cache."""
-    port = free_port()
-    command = [sys.executable, "-m", "vllm.entrypoints.openai.api_server", f"--model={model.folder}"]
-    command += [f"--dtype={model.dtype}", *FLAGS, MATCH_UNIT, "--host=127.0.0.1", f"--port={port}"]
     history, turns = [], []
-    with running(command, port, log, **VARIABLES, **variables) as served:
+    with model.serving_without_connector(log, variables, MATCH_UNIT) as served:
         for length in LENGTHS:
             history += random.Random(length).choices(range(100, 40_000), k=length - len(history))
             answer = ask(served, history)
