@@ -1,9 +1,11 @@
 """An upgrade keeps the cache: engines hit the objects and the files that earlier releases have stored."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from kvledger.disk.folder import Folder
@@ -12,8 +14,9 @@ from kvledger.keys import Heads, KeySpace
 from kvledger.local_store import attachment
 from kvledger.protocol import Kind, Result
 from kvledger_conformance.engine.compat import STATE
+from tests.integration.old_programs import for_1175ceb7
 from tests.support.commands import kvledger
-from tests.support.earlier import run_with
+from tests.support.earlier import changed_fields, run_with
 from tests.support.fleets import ALL_HIT, NO_HIT, serve_all
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine, on_embedded
@@ -23,7 +26,7 @@ from tests.support.secret_files import FIRST, write_secrets
 from tests.unit.identity.engines import make_adapter
 
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
-RELEASE_0_6 = "44b12d83"
+RELEASE_0_6, RELEASE_0_7 = LATEST = "44b12d83", "1175ceb7"
 PROMPT = list(range(100, 117))
 ENGINES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {  # the old engine, and what differs in the new engine
     "defaults": ({}, {}),
@@ -220,7 +223,7 @@ pathlib.Path("hits.json").write_text(json.dumps(hits))
 
 
 @until(32)  # the suite's engine has a draft only there
-@pytest.mark.parametrize("commit", ["707c5a6", RELEASE_0_6])
+@pytest.mark.parametrize("commit", ["707c5a6", *LATEST])
 def test_objects_hit_as_many_tokens_as_they_did_with_their_release(store, tmp_path, commit):
     run_with(commit, tmp_path, "-c", ENGINES_OF_0_5, store.master_address, repr(OF_0_5), commit)
     earlier = json.loads((tmp_path / "hits.json").read_text())
@@ -267,7 +270,8 @@ def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
 
 
 @until(36)
-def test_0_6_and_today_hit_each_others_objects_and_files_in_a_full_folder(store, tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("commit", LATEST)
+def test_two_releases_hit_each_others_objects_and_files_in_a_full_folder(store, tmp_path, tmp_path_factory, commit):
     folder = Folder(tmp_path / "disk", 16 << 20)
     folder.open()
     for number in range(500):
@@ -275,7 +279,7 @@ def test_0_6_and_today_hit_each_others_objects_and_files_in_a_full_folder(store,
     secret = write_secrets(tmp_path / "secret", FIRST)
 
     def facts(writer, name):
-        common = {"cache_prefix": f"{writer}, {name}", "num_blocks": 257, "disk_dir": str(folder.root)}
+        common = {"cache_prefix": f"{commit}, {writer}, {name}", "num_blocks": 257, "disk_dir": str(folder.root)}
         return common | OF_0_4[name] | ({"secret_file": secret} if "secret_file" in OF_0_4[name] else {})
 
     def ballast():
@@ -287,15 +291,17 @@ def test_0_6_and_today_hit_each_others_objects_and_files_in_a_full_folder(store,
             assert serve_all(engine) == NO_HIT
             engine.forget_objects()
     after_today = ballast()
-    work = [(facts(writer, name), hits) for writer, hits in (("0.6", NO_HIT), ("today", ALL_HIT)) for name in OF_0_4]
-    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
+    work = [
+        (facts(writer, name), hits) for writer, hits in (("earlier", NO_HIT), ("today", ALL_HIT)) for name in OF_0_4
+    ]
+    run_with(commit, tmp_path_factory.mktemp("old"), "-c", ENGINES_OF_0_4, store.master_address, repr(work))
     assert at_start > after_today > ballast()
 
     for name in OF_0_4:
-        with live_engine(store, **facts("0.6", name) | {"disk_dir": None}) as engine:
+        with live_engine(store, **facts("earlier", name) | {"disk_dir": None}) as engine:
             assert serve_all(engine) == ALL_HIT, name
             engine.forget_objects()
-        with live_engine(store, **facts("0.6", name)) as engine:
+        with live_engine(store, **facts("earlier", name)) as engine:
             assert serve_all(engine) == ALL_HIT, name
     assert OWN_BYTES + sum(cost(entry.size) for entry in folder.entries()) <= folder.usage()[1] == 16 << 20
 
@@ -315,16 +321,21 @@ assert kvledger("store", "show").exit_code == 0
 
 
 @until(36)
-@pytest.mark.parametrize("daemon", ["0.6", "today"])
-def test_a_running_local_store_serves_the_other_release(start_store, tmp_path, tmp_path_factory, request, daemon):
-    """An engine of 0.6 fills the store. Today's engine inherits the disk tier, and also lets the store grow."""
+@pytest.mark.parametrize("commit", LATEST)
+@pytest.mark.parametrize("daemon", ["earlier", "today"])
+def test_a_running_local_store_serves_the_other_release(
+    start_store, tmp_path, tmp_path_factory, request, daemon, commit
+):
+    """An earlier engine fills the store. Today's engine inherits the disk tier, and also lets the store grow."""
     request.addfinalizer(lambda: kvledger("store", "stop"))
     adapter = make_adapter(tmp_path / "adapter")
     if daemon == "today":
         start_store(disk_dir=str(tmp_path / "disk"))
-    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINE_ON_A_LOCAL_STORE, tmp_path, repr(PROMPT))
+    old = tmp_path_factory.mktemp("old")
+    run_with(commit, old, "-c", ENGINE_ON_A_LOCAL_STORE, tmp_path, repr(PROMPT))
     store = start_store()
-    assert (store.info.resident_bytes is None) == (daemon == "0.6"), "the other release has started the daemon"
+    daemons_code = Path(psutil.Process(store.pid).environ()["PYTHONPATH"].split(os.pathsep)[0])
+    assert daemons_code.is_relative_to(old) == (daemon == "earlier"), "the other release has started the daemon"
 
     for inherits in (False, True):
         around = on_embedded(store.directory, global_segment_size="64MiB", inherit_disk_dir=inherits)
@@ -370,22 +381,51 @@ with live_engine(types.SimpleNamespace(master_address=""), connector=Connector, 
 
 
 @until(36)
-def test_a_running_engine_of_0_6_hits_and_joins_a_new_store_after_an_upgrade_in_place(tmp_path, tmp_path_factory):
+@pytest.mark.parametrize("commit", LATEST)
+def test_a_running_engine_hits_and_joins_a_new_store_after_an_upgrade_in_place(tmp_path, tmp_path_factory, commit):
     today = Path(attachment.__file__).parents[1]
-    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), "-c", ENGINE_DURING_AN_UPGRADE, today, tmp_path)
+    run_with(commit, tmp_path_factory.mktemp("old"), "-c", ENGINE_DURING_AN_UPGRADE, today, tmp_path)
 
 
 @until(36)
-def test_the_commands_read_the_request_records_and_event_recordings_of_0_6(tmp_path, tmp_path_factory):
-    program = Path(__file__).with_name("old_programs") / f"for_{RELEASE_0_6}.py"
-    run_with(RELEASE_0_6, tmp_path_factory.mktemp("old"), program, tmp_path)
+@pytest.mark.parametrize("commit", LATEST)
+def test_the_commands_read_earlier_request_logs_and_event_traces(tmp_path, tmp_path_factory, commit):
+    program = Path(__file__).with_name("old_programs") / f"for_{RELEASE_0_6}.py"  # it runs on later releases, too
+    run_with(commit, tmp_path_factory.mktemp("old"), program, tmp_path)
     earlier = json.loads((tmp_path / "kvledger plan, records.json").read_bytes())
     today = json.loads(kvledger("plan", tmp_path / "records", "--disk=64MiB", "--sizes=1MiB", "--json").stdout)
-    assert today["warnings"] == earlier.pop("warnings")
+    assert (today["warnings"], today["idle_gaps"]) == (earlier.pop("warnings"), earlier.pop("idle_gaps", []))
     parts = [(earlier.pop("today"), today["today"]), (earlier.pop("sizes")[0], today["sizes"][0]), (earlier, today)]
+    parts.append((earlier.pop("other_routing", {}), today["other_routing"]))  # 0.6.0 has none
     for before, now in parts:
         assert {name: now[name] for name in before} == pytest.approx(before)
     assert json.loads(kvledger("explain", tmp_path / "records", "--json").stdout)["requests"] == 2
 
     shown = [kvledger("trace", "show", file, "-o", tmp_path / "page.html") for file in (tmp_path / "events").iterdir()]
     assert [one.exit_code for one in shown] == [0, 0]
+
+
+@until(36)
+def test_request_logs_of_0_7_are_explained_alike_and_their_seed_keys_todays_logs(tmp_path, tmp_path_factory):
+    run_with(RELEASE_0_7, tmp_path_factory.mktemp("old"), for_1175ceb7.__file__, tmp_path)
+    earlier = json.loads((tmp_path / "kvledger explain, tenants.json").read_bytes())
+    today = json.loads(kvledger("explain", tmp_path / "records", "--by-tenant", "--json").stdout)
+    assert changed_fields("kvledger explain, tenants", today) == set()
+    for name in ("requests", "prompt_tokens", "computed_tokens", "engines", "simulated", "warnings"):
+        assert today[name] == earlier[name], name
+    for before, now in zip(earlier["causes"] + earlier["changes"], today["causes"] + today["changes"], strict=True):
+        assert before.items() <= now.items()
+    assert today["verdict"]["position"] == earlier["verdict"]["position"]
+
+    # The store has stopped, so only the file record-seed can give a new engine the key of those logs.
+    with for_1175ceb7.local_store(tmp_path) as store, for_1175ceb7.logging_engine(store, tmp_path) as engine:
+        engine.serve("again", for_1175ceb7.PROMPTS[0])
+    lines = [json.loads(line) for file in (tmp_path / "records").iterdir() for line in file.read_text().splitlines()]
+    first, *_, last = sorted(lines, key=lambda line: line["timestamp"])
+    assert first["engine"] != last["engine"]
+    assert (first["key"], first["hash_ids"][:-1]) == (last["key"], last["hash_ids"][:-1])  # the last id is random
+    for name in ("fine_ids", "marks"):
+        assert first["prefill"][name] == last["prefill"][name], name
+    for command in ("explain", "plan"):
+        report = json.loads(kvledger(command, tmp_path / "records", "--json").stdout)
+        assert (report["requests"], report["warnings"]) == (earlier["requests"] + 1, [])

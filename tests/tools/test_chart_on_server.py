@@ -112,6 +112,7 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
         ("e2db1c6", True),
         ("707c5a6", True),
         ("44b12d83", True),
+        ("1175ceb7", True),
     ],
 )
 def test_an_earlier_chart_can_be_upgraded(cluster, tmp_path, commit, master_stays):
@@ -136,8 +137,9 @@ def test_only_an_image_that_runs_with_the_plain_variable_keeps_it(cluster, tmp_p
         assert names == [f"{wanted}KVLEDGER_START_WITHOUT_STORE"]
 
 
-def test_an_upgrade_of_the_engines_of_0_6_0_leaves_the_store_running(cluster, tmp_path):
-    unpack("44b12d83", tmp_path)
+@pytest.mark.parametrize("commit", ["44b12d83", "1175ceb7"])
+def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path, commit):
+    unpack(commit, tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")
     before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}

@@ -1,4 +1,4 @@
-"""With the same values, today's chart and compose file restart nothing that those of 0.6.0 have started."""
+"""With the same values, today's chart and compose file restart nothing that those of 0.6.0 or 0.7.0 have started."""
 
 import pytest
 import yaml
@@ -21,10 +21,10 @@ MONITORING = ("PrometheusRule/", "ConfigMap/")
 """The alerts and the dashboard may change, because no pod reads them."""
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory):
+@pytest.fixture(scope="module", params=["44b12d83", "1175ceb7"])
+def earlier(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("old")
-    unpack("44b12d83", folder)
+    unpack(request.param, folder)
     return folder / "deploy"
 
 
