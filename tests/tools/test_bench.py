@@ -217,19 +217,22 @@ def test_a_busy_gpu_counts_the_reads_of_two_commits_and_keeps_other_results(tmp_
     assert other.read_text() == "earlier"
 
 
-def test_the_comparison_shows_the_ratio_of_all_seeds_and_of_the_worst_seed(tmp_path: Path) -> None:
+def test_the_comparison_shows_all_seeds_and_the_worst_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def seed(ms: float) -> dict[str, object]:
         first_ms = {kind: [ms, ms] for kind in (FROM_MEMORY, NEW)}
         return {"first_ms": first_ms, "last_ms": [ms], "hit_share": 1, "reads": 0, "files": 0, "late_ms": 0}
 
     times = {KVLEDGER: (200, 300), BASELINE: (400, 400), OWN_CACHE: (100, 300)}
     found = summary("title", {side: list(map(seed, ms)) for side, ms in times.items()}, TITLES).findings()
-    for case, quick in (("memory", False), ("state", True)):
-        found.notes.update(quick=quick, failed=[])
-        Results(tmp_path / "busy_gpu" / case).finish(found)
-    memory, state = generated.hits_table(tmp_path).splitlines()[3:5]
-    assert memory.endswith("| 1.25 (2.00) | 2.00 (4.00) | – | – |")
-    assert state.endswith("| not measured |")
+    ratio = found.notes["rows"]["mean TTFT of hits from memory, against vLLM's own cache"]["kvledger"]
+    assert (ratio["typical"], ratio["worst"]) == (1.25, 2)
+    found.notes.update(quick=False, failed=[], versions={"kvledger": "1.0", "vllm": "2.0"})
+    Results(tmp_path / "memory").finish(found)
+    monkeypatch.setattr(generated, "RESULTS", tmp_path)
+    table = generated.times_table(
+        "TTFT", generated.HIT_SIDES, [("hits", "memory", "mean TTFT of hits from memory, ms")]
+    )
+    assert table.splitlines()[2].endswith("| 250 (300) | – | – | 200 (300) |")
 
 
 def test_an_event_of_the_simulated_gpu_waits_only_for_earlier_work() -> None:
