@@ -152,7 +152,7 @@ def test_each_test_that_a_page_names_exists() -> None:
         ("a.md", "contract G7, W-25 kind (K2): see T1.", ["G7", "W-25", "K2", "T1"]),
         ("a.md", "an H200, #F00, P2P, G7x, xG7, S-1, AB-12", []),
         ("a.py", "K2 = 2  # noqa: F401, G004\n", []),
-        ("a.py", 'K2 = "found K3"  # by T4\n', ["K3", "T4"]),
+        ("a.py", 'K2 = "found K3"  # by T8\n', ["K3", "T8"]),
         ("a.tla", "T1 == K2 \\* see K3\n(* G3 and\n G4 *) T2", ["K3", "G3", "G4"]),
     ],
 )
