@@ -92,7 +92,6 @@ def run(options: argparse.Namespace, folder: Path) -> bool:
     if options.upgrade:
         return upgrade.run(folder, options.model or model.default_model(1, say))
     plan = plan_from(options, folder)
-    plan.environment()
     driver = Driver(plan, folder, (options.reference or folder).resolve())
     values = main_job.run(driver)
     driver.timeline((options.keep or model.CACHE.parent) / TIMELINE)

@@ -175,7 +175,9 @@ def audited(values: Mapping[str, Any]) -> str:
         return "not done: the store is gone"
     text = f"{values['objects_audited']} / {values['objects_poisoned']}"
     wrong = ", ".join(f"{count} {name}" for name, count in values["objects_wrong"].items())
-    exact = f"{values['objects_bit_identical']} bit-identical, the others within {values['objects_max_error']:.1g}"
+    exact = f"{values['objects_bit_identical']} bit-identical"
+    if values["objects_bit_identical"] < values["objects_audited"]:
+        exact += f", the others within {values['objects_max_error']:.1g}"
     return f"{text} ({wrong or exact}; tolerance {values['objects_tolerance']:g} of an object's largest value)"
 
 

@@ -37,8 +37,8 @@ class Order:
 def initialize_mkl() -> None:
     """Let MKL choose its vector math kernels on one thread (pytorch/pytorch#188792).
 
-    If two threads make the first call together, one may get a less accurate kernel. In an engine, that call computes the
-    cosines of the rotary embedding, so the error would reach every block of KV.
+    This matters if the user asks for several threads. If two make the first call together, one may get a less accurate kernel.
+    In an engine, that call computes the cosines of the rotary embedding, so the error would reach every block of KV.
     """
     import torch
 
@@ -127,11 +127,11 @@ class Run:
     def serve_alone(self, prompt: list[int]) -> dict[str, Any]:
         """Serve one prompt on an idle engine, so that its time to first token includes no queue."""
         self.go_idle()
-        self.add("alone", prompt, 1)
+        self.add("alone", prompt, 2)  # `note_makers` sees only a request that outlives its prefill
         outputs: list[Any] = []
         while self.engine.has_unfinished_requests():
             outputs += self.step()
-        [output] = outputs
+        output = outputs[-1]
         return {
             "prompt": prompt,
             "tokens": list(output.outputs[0].token_ids),

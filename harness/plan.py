@@ -19,9 +19,9 @@ TOLERANCE = 1e-3  # of the audit, with float32
 DELAY_MS = "DEMO_STORE_DELAY_MS"  # environment: how long each store operation of a rank waits first
 FAULT_SEED = "DEMO_FAULT_SEED"  # environment: what the faults of ChaoticConnector are drawn from
 SEGMENT_BYTES = 2 << 30  # the local store's memory: room for everything, so nothing is evicted there either
-SHARED_CORES = {"OMP_WAIT_POLICY": "passive"}
-"""By default, an OpenMP thread spins while it waits for the others. On a busy host, it then spends its time slice waiting for
-a thread that has no core, once for each operator of the model."""
+ONE_THREAD_PER_RANK = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+"""A rank's threads wait for each other after every operator. On a busy host, one of them often has no core, and a step then
+takes ten times as long. A single thread slows down only as much as its share of the CPU does."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -107,13 +107,4 @@ class Plan:
             DELAY_MS: str(self.store_delay_ms),
             FAULT_SEED: str(self.fault_seed),
         }
-        if self.tensor_parallel > 1 and "VLLM_CPU_OMP_THREADS_BIND" not in os.environ:
-            values["VLLM_CPU_OMP_THREADS_BIND"] = "|".join(map(str, self.cores()))
-        return {**SHARED_CORES, **os.environ, **values}
-
-    def cores(self) -> list[int]:
-        """One core per rank."""
-        cores = sorted(os.sched_getaffinity(0))
-        if len(cores) < self.tensor_parallel:
-            raise ValueError(f"--tp {self.tensor_parallel} needs as many CPU cores, this machine offers {len(cores)}")
-        return cores[: self.tensor_parallel]
+        return {**ONE_THREAD_PER_RANK, **os.environ, **values}

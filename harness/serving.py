@@ -14,7 +14,7 @@ import requests
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.children import end_session, start_session
-from harness.plan import SHARED_CORES
+from harness.plan import ONE_THREAD_PER_RANK
 from kvledger.local_store.ports import free_ports
 from kvledger.observe.metrics import PREFIX
 
@@ -117,7 +117,7 @@ def running(command: list[str], port: int, log: Path, **environment: str) -> Ite
         "VLLM_NO_USAGE_STATS": "1",
         "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
     }
-    server = start_session(command, log, env={**SHARED_CORES, **os.environ, **values, **environment})
+    server = start_session(command, log, env={**ONE_THREAD_PER_RANK, **os.environ, **values, **environment})
     try:
         served = Served(f"http://127.0.0.1:{port}", log)
         _await_start(server, served)

@@ -88,8 +88,6 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
         environment = {
             **plan.environment(),
             "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION": "1",  # so that ids can be used again
-            "VLLM_CPU_OMP_THREADS_BIND": "nobind",  # one thread per rank: the model is tiny, and barriers on shared
-            "OMP_NUM_THREADS": "1",  # cores would take most of the time
             FAULTS_OF: scenario.name,
         }
         values = run_module(workload.__name__, order, folder / scenario.name, environment, hear, log=log)

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from harness.model import default_model
+from harness.plan import ONE_THREAD_PER_RANK
 from tests.support import warm
-from tests.support.demos import ONE_THREAD_PER_RANK
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import NAME, Served
 from tests.support.agents import Agents, DroppingReasoning, ReorderingTools, WithFreshSalts, WithNonce
 from tests.support.commands import kvledger
-from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.processes import wait_until
 from tests.support.tiny_servers import TinyModel
 

@@ -7,10 +7,10 @@ import sys
 import pytest
 
 from harness.children import end_session, start_session
-from harness.plan import Plan
+from harness.plan import ONE_THREAD_PER_RANK, Plan
 from kvledger.local_store.attachment import running_local_store
 from kvledger.observe import metrics
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
+from tests.support.demos import BOUND_S
 from tests.support.pictures import make_idefics
 from tests.support.tiny_servers import TOLERANCE, TinyModel, ask_at_once, assert_same_answer
 

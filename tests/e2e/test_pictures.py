@@ -6,9 +6,9 @@ import sys
 import pytest
 
 from harness.children import end_session, start_session
-from harness.plan import Plan
+from harness.plan import ONE_THREAD_PER_RANK, Plan
 from kvledger.local_store.attachment import running_local_store
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
+from tests.support.demos import BOUND_S
 from tests.support.pictures import make_idefics
 
 pytestmark = pytest.mark.usefixtures("forked_engines")

@@ -6,10 +6,10 @@ import anthropic
 import openai
 import pytest
 
+from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import ANSWER_TIMEOUT_S, NAME
 from kvledger.local_store.attachment import running_local_store
 from kvledger_conformance.engine.compat import RELEASE
-from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.tiny_servers import TinyModel
 
 pytestmark = pytest.mark.usefixtures("forked_engines")

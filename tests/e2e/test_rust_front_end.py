@@ -9,12 +9,12 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import NAME, Served
 from kvledger.cli import gauges
 from kvledger.local_store.attachment import running_local_store
 from kvledger.observe import metrics
 from kvledger.observe.export.address import port_beside
-from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.processes import wait_until
 from tests.support.releases import since
 from tests.support.tiny_servers import PROMPTS, TOLERANCE, TinyModel, ask, assert_same_answer

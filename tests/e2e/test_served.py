@@ -17,12 +17,13 @@ import yaml
 from typer.testing import CliRunner
 
 from harness import log_lines
+from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import ANSWER_TIMEOUT_S, NAME, Served, ledger, serving
 from kvledger.cli.app import app
 from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger.observe import metrics
 from kvledger.observe.metrics import METRICS, PREFIX, Type
-from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
+from tests.support.demos import ROOT
 from tests.support.router import Router
 from tests.support.scraping import Prometheus, scraping
 

@@ -6,11 +6,10 @@ import pytest
 
 from harness.driver import Driver
 from harness.model import default_model
-from harness.plan import Plan
+from harness.plan import ONE_THREAD_PER_RANK, Plan
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
-from tests.support.demos import ONE_THREAD_PER_RANK
 from tests.support.disks import QUICK_TIER, disk_store, without_self_tests
 from tests.support.families import make_family
 

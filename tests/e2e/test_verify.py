@@ -14,9 +14,10 @@ import requests
 
 from harness.cluster import running_cluster
 from harness.model import default_model
+from harness.plan import ONE_THREAD_PER_RANK
 from kvledger.mooncake.master_http import list_keys
 from tests.support import warm
-from tests.support.demos import BOUND_S, ONE_THREAD_PER_RANK
+from tests.support.demos import BOUND_S
 from tests.support.families import make_draft, make_family
 from tests.support.processes import environment, wait_until
 from tests.support.releases import until

@@ -9,8 +9,6 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 BOUND_S = 900
-# Two of these tests run side by side on two cores: more threads would wait for each other's cores most of the time.
-ONE_THREAD_PER_RANK = {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
 
 
 def run_demo(folder: Path, references: Path, *arguments: str, **environment: str) -> tuple[int, dict[str, Any], str]:
@@ -20,7 +18,7 @@ def run_demo(folder: Path, references: Path, *arguments: str, **environment: str
         [sys.executable, "-m", "demo", "--quick", "--json", str(figures), "--reference", str(references), *arguments],
         check=False,
         cwd=ROOT,
-        env={**os.environ, **ONE_THREAD_PER_RANK, **environment},
+        env={**os.environ, **environment},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -5,9 +5,10 @@ import shlex
 import sys
 from typing import Any
 
+from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import NAME, Served
 from kvledger.observe import metrics
-from tests.support.demos import ONE_THREAD_PER_RANK, ROOT
+from tests.support.demos import ROOT
 
 BLOCK = 32
 KVLEDGER = [sys.executable, "-m", "kvledger"]

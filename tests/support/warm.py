@@ -12,7 +12,7 @@ from pathlib import Path
 
 from harness.children import start_session
 from harness.lock import only_one
-from tests.support.demos import ONE_THREAD_PER_RANK
+from harness.plan import ONE_THREAD_PER_RANK
 from tests.support.processes import environment
 
 STAND_IN = Path(__file__).with_name("stand_in")

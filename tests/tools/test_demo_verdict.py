@@ -158,11 +158,11 @@ def test_a_single_prompt_without_a_hit_claims_no_gain() -> None:
     assert report.gain(verdict(single=single(ttft_s=1.0))["single_prompt"]).endswith("no hit")
 
 
-def test_engines_do_not_spin_on_shared_cores_unless_the_user_asks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("OMP_WAIT_POLICY", raising=False)
-    assert Plan(model="m").environment()["OMP_WAIT_POLICY"] == "passive"
-    monkeypatch.setenv("OMP_WAIT_POLICY", "active")
-    assert Plan(model="m").environment()["OMP_WAIT_POLICY"] == "active"
+def test_a_rank_has_one_thread_unless_the_user_asks_for_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    assert Plan(model="m").environment()["OMP_NUM_THREADS"] == "1"
+    monkeypatch.setenv("OMP_NUM_THREADS", "8")
+    assert Plan(model="m").environment()["OMP_NUM_THREADS"] == "8"
 
 
 def test_of_a_dead_store_neither_hits_nor_audit_are_asked() -> None:
