@@ -58,7 +58,7 @@ def local_store(folder):
 
 
 def logging_engine(store, folder):
-    around = on_embedded(folder / "store", record_dir=str(folder / "records"), hit_wait_s=0)
+    around = on_embedded(folder / "store", record_dir=str(folder / "records"), hit_wait_s=0.5)
     sizes = {"num_blocks": 513, "max_model_len": 1024, "max_num_batched_tokens": 1024}
     return live_engine(store, connector=Connector, around=around, **sizes)
 
