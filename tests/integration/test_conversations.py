@@ -34,8 +34,9 @@ MEMORY_BYTES = 16 << 20
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
+    """The lease is short, because some tests wait for its end. But a load must outlive `tests.plugins.pauses`."""
     with (
-        running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=1000") as master,
+        running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=3s") as master,
         clients.shared(master),
     ):
         yield master
@@ -279,7 +280,7 @@ def test_tails_are_superseded_too(fleet):
 @pytest.mark.parametrize("keep", [True, "10m"])
 def test_a_kept_prefix_stays(fleet, crowd, keep, monkeypatch):
     monkeypatch.setattr(renewer, "RENEW_S", 0.05)
-    monkeypatch.setattr(removals, "LEASE_S", 2.0)
+    monkeypatch.setattr(removals, "LEASE_S", 4.0)
     chat = fleet(**RECURRENT)
     chat.ask(prompt(1), options={"keep": keep})
     chat.chat([2, 3, 4, 5])
