@@ -87,7 +87,7 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow
         if func.name() == "aten::_to_copy" and args[0].is_meta:  # the sums go to the host
             return torch.zeros(args[0].shape, dtype=args[0].dtype)
         result = func(*args, **kwargs or {})
-        if not func.is_view:
+        if not func.is_view and result.is_meta:
             self.launches += 1
             self.moved += sum(tensor.nbytes for tensor in tree_leaves((args[0], result)))  # the keys come second
         return result
@@ -95,7 +95,9 @@ class _Kernels(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow
 
 def _device_work(model: Any) -> tuple[float, float]:
     """The bytes moved for each byte of weights, and the launches for each GB."""
-    tensors = list(model.parameters())
+    sizes = [parameter.numel() for parameter in model.parameters()]
+    # Without memory, each parameter has address 0, and parameters of one size would be read once, as aliases.
+    tensors = torch.empty(sum(sizes), dtype=model.dtype, device="meta").split(sizes)
     size = sum(tensor.nbytes for tensor in tensors)
     with _Kernels() as kernels:
         digests_of(tensors, as_on_device=True)
