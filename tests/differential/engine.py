@@ -24,7 +24,6 @@ from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.protocol import Kind
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.sides import call_rank
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.core import Workers
 from tests.differential.workloads import COLD, FORGETFUL, LONGEST, RESET, RESET_RUNNING
@@ -254,8 +253,10 @@ def _with_weights(executor):
     """kvledger reads a rank's weights at the start, and after each reset."""
     worker = Worker()
 
-    def ask(question, _timeout, arguments, *_):
-        return [] if question is call_rank else [question(worker, *arguments)]
+    def ask(question, _timeout=None, arguments=(), *_):
+        """The ranks add nothing to the keys. This goes by names, because `--against` runs it with earlier releases."""
+        at_start = {"call_rank": [], "facts_of_worker": [None]}
+        return at_start[question.__name__] if question.__name__ in at_start else [question(worker, *arguments)]
 
     executor.collective_rpc = ask
     return executor
