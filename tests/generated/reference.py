@@ -114,7 +114,8 @@ class Reference:
         self._has_sibling_loaded |= bool(client.sibling_loads)
         twin = self._serve(client)
         first, last = self._saved_tokens(client.turn)
-        self._note_text(twin.text.prompt + twin.text.reply, twin.turn, first, last)
+        if not (client.sibling_loads and self._model.sparse_groups):  # such a load fills only the last window or state
+            self._note_text(twin.text.prompt + twin.text.reply, twin.turn, first, last)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
             was_alone
