@@ -57,7 +57,9 @@ class RecordedFleet:
     def forget(self):
         self._store.clear()
 
-    def serve(self, prompt, answer=(7,), *, salt=None, adapter=None, epoch="", may_save=True, seconds=1, **account):
+    def serve(
+        self, prompt, answer=(7,), *, salt=None, adapter=None, epoch="", may_save=True, queued_s=0, seconds=1, **account
+    ):
         """`account` replaces fields of the request's `Sources`."""
         now = 1.8e9 + 10 * self._served
         lora = adapter and LoRARequest(adapter, 1, adapter)
@@ -70,8 +72,10 @@ class RecordedFleet:
         hit = self._use([(epoch, block) for block in request.block_hashes], len(prompt))
         reason = Reason.FULL_HIT if hit + self._block >= len(prompt) else Reason.NOT_STORED
         state = RequestState(request)
-        state.sources = replace(Sources(len(prompt), 0, hit, reason, stored=hit, admitted_at=now, hit=hit), **account)
-        with mock.patch.object(prefills, "time", SimpleNamespace(time=lambda: now + seconds)):
+        admitted_at = now + queued_s
+        sources = Sources(len(prompt), 0, hit, reason, stored=hit, admitted_at=admitted_at, hit=hit)
+        state.sources = replace(sources, **account)
+        with mock.patch.object(prefills, "time", SimpleNamespace(time=lambda: admitted_at + seconds)):
             self._records[self._served % 2].add(request, request.block_hashes, epoch, state)
         self._served += 1
         self.computed += len(prompt) - state.sources.hit

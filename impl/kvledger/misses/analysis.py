@@ -78,7 +78,7 @@ class Analysis:
             yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin, prefix.owner)
         else:
             detail = self._eviction_detail(request, owner)
-            yield from _not_in_store(request.at_ms + prefill.admitted_ms, owner, earlier, begin, prefix, detail)
+            yield from _not_in_store(request, prefill, owner, earlier, begin, prefix, detail)
 
     def _eviction_detail(self, request: Request, owner: Request) -> str:
         """With write-back, no record tells whether the store ever had a block."""
@@ -149,7 +149,13 @@ class Analysis:
 
 
 def _not_in_store(
-    admitted_at_ms: float, owner: Request, earlier: Prefill, begin: int, prefix: Prefix, eviction_detail: str
+    request: Request,
+    prefill: Prefill,
+    owner: Request,
+    earlier: Prefill,
+    begin: int,
+    prefix: Prefix,
+    eviction_detail: str,
 ) -> Iterator[Part]:
     """The store lacks these tokens of an earlier request."""
     end = prefix.end
@@ -158,10 +164,13 @@ def _not_in_store(
         saved_end = begin
     why_not_saved = "answer" if earlier.saved >= owner.tokens else "forbidden"
     yield Part(Cause.NEVER_STORED, why_not_saved, end - saved_end, prefix.owner)
-    idle_ms = admitted_at_ms - owner.at_ms - earlier.ended_ms
+    admitted_at_ms = request.at_ms + prefill.admitted_ms
+    owner_ended_at_ms = owner.at_ms + earlier.ended_ms
+    idle_ms = admitted_at_ms - owner_ended_at_ms
+    overlaps = request.at_ms < owner_ended_at_ms  # the lookup may begin before the admission
     evicted_end = saved_end
     may_wait_for_save = eviction_detail != "or_in_other_engine"  # otherwise a later request would miss, too
-    if may_wait_for_save and idle_ms < 0 and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
+    if may_wait_for_save and overlaps and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
         was_admitted_first = owner.at_ms + earlier.admitted_ms <= admitted_at_ms
         evicted_end = max(begin, min(saved_end, earlier.hit)) if was_admitted_first else begin
     yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end, prefix.owner)

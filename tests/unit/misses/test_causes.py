@@ -179,6 +179,8 @@ def test_a_prompt_from_before_the_record_can_be_evicted(fleets):
         ({}, {"reason": Reason.NO_STATE, "stored": 2048}, {"evicted": 2048}),
         ({"may_save": False}, {}, {"never_stored forbidden": 2048}),
         ({"seconds": 11}, {}, {"never_stored concurrent": 2048}),
+        ({"seconds": 11}, {"queued_s": 1.1}, {"never_stored concurrent": 2048}),
+        ({"seconds": 11}, {"queued_s": 5}, {"evicted": 2048}),
         ({"seconds": 60, "answer": [7] * 2000}, {}, {"evicted": 2048}),
         ({"seconds": 11, "hit": 512}, {}, {"never_stored concurrent": 1536, "evicted": 512}),
     ],
