@@ -101,8 +101,11 @@ class Reference:
         shared = max((_shared_tokens(prompt, text) for text in self._texts[turn.variant]), default=0)
         return shared - config.num_prefill_lookahead_tokens
 
-    def _note_text(self, text: list[int], turn: Turn, first: int, last: float) -> None:
+    def _note_text(self, client: Client, twin: Client, first: int, last: float) -> None:
         """A text gives names only to the blocks that its request saves, and only if the store has the blocks before them."""
+        if client.sibling_loads and self._model.sparse_groups:  # such a load fills only the last window or state
+            return
+        text, turn = twin.text.prompt + twin.text.reply, twin.turn
         if first - first % self._model.common_block_tokens <= max(0, self._named_tokens(text, turn)):
             end = min(len(text), last + self._model.config.num_prefill_lookahead_tokens)
             self._texts[turn.variant].append(text[: int(end)])
@@ -114,8 +117,7 @@ class Reference:
         self._has_sibling_loaded |= bool(client.sibling_loads)
         twin = self._serve(client)
         first, last = self._saved_tokens(client.turn)
-        if not (client.sibling_loads and self._model.sparse_groups):  # such a load fills only the last window or state
-            self._note_text(twin.text.prompt + twin.text.reply, twin.turn, first, last)
+        self._note_text(client, twin, first, last)
         # Where vLLM records a state depends on the request's hit, and on how steps divide its prompt.
         took_same_steps = (
             was_alone
