@@ -174,5 +174,7 @@ class Comparison:
             "preemptions": (lambda outcome: max(one.preemptions for one in [outcome, *self.plain]), 0),
             "call": (lambda outcome: outcome.call_succeeded is False, 0),
         }
+        if self.workload.store == FORGETFUL:
+            del measures["hit tokens"]  # only the order of requests can add hits, and "own cache" judges those
         name = "the previous release"
         return [loss for rule, how in measures.items() for loss in self._against(name, self.earlier, rule, *how)]

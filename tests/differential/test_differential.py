@@ -1,5 +1,6 @@
 """Plays fixed seeds. `./dev compare` searches new seeds for longer."""
 
+import copy
 import subprocess
 import sys
 from unittest import mock
@@ -55,6 +56,15 @@ def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
     )
     assert [rule for rule in FAULTS_OF_0_7[seed] if f"FINDING, {rule}:" not in done.stdout] == [], done.stderr[-2000:]
     assert done.returncode == 1
+
+
+@pytest.mark.parametrize(("kind", "broken"), [(FORGETFUL, []), (COLD, ["hit tokens"])])
+def test_a_longer_hit_of_the_previous_release_counts_only_if_the_store_keeps_objects(store, kind, broken):
+    """With seed 879940995, 0.7.0 hits in vLLM's own cache only because a request overtakes others."""
+    (comparison,) = search.compare(Setup(), [Workload((Ask(0.0, 1, 2048, 8, 1),), kind)], store)
+    comparison.earlier = copy.deepcopy(comparison.ours)
+    comparison.earlier.requests[0].own_hit = 1920
+    assert [loss.rule for loss in comparison.losses()] == broken
 
 
 def test_many_later_hits_do_not_pass_a_request_that_waits_for_a_shared_load(store):
