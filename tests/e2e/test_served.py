@@ -80,6 +80,7 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     unused = (metrics.UPGRADE_BLOCKS, metrics.FORMAT_1_BLOCKS, metrics.OLD_SECRET_BLOCKS, metrics.SHARED_BYTES)
     counted -= {one.full_name for one in (*unused, metrics.SUPERSEDED)}  # the model has no states
     counted -= {metrics.DISK_EVICTED_AGE.full_name, metrics.DISK_WRITES.full_name}  # the engine has no folder
+    counted -= {metrics.WRITE_BACK.full_name, metrics.LEASE_CALLS.full_name}  # write-through, short prompts
     later = {metrics.COMPUTE_SAVED.full_name, metrics.STORE_EVICTS.full_name}  # these need several measurements
     assert counted - later - scraped.keys() == {metrics.FAULTS.full_name}, (
         "nothing went wrong, and all the rest is there"
@@ -159,7 +160,8 @@ def test_the_watch_command_shows_the_gauges(served: Served) -> None:
     by_source = "vllm:prompt_tokens_by_source_total"
     hit_rate = 1 - served.total(by_source, source="local_compute") / served.total(by_source)
     assert re.search(rf"overall hit rate\W+{hit_rate:.1%} of", shown.output)
-    assert re.search(r"pinned by saves\W+\d+ of at most 64\b", shown.output)
+    # The steps in flight have more tokens than this cache of 128 blocks, so saves may pin all but vLLM's null block.
+    assert re.search(r"pinned by saves\W+\d+ of at most 127\b", shown.output)
     assert re.search(r"memory used\W+[\d.]+% of 1.00 GiB", shown.output)
 
 
