@@ -283,6 +283,28 @@ class TestEndOfAPrompt:
         assert ledger.emit_tail("r", BLOCKS[2:3], HASHES[2:3], now=0.0) is not None
 
 
+def test_a_write_back_belongs_to_no_request_and_saves_known_blocks_again():
+    """The store may have evicted them while vLLM still cached them."""
+    ledger = make_ledger("r")
+    settle(ledger, done(store(ledger, "r", 1)))
+
+    job = ledger.emit_write_back(BLOCKS[:2], HASHES[:2], now=5.0)
+
+    assert (job.block_ids, job.hashes) == (tuple(BLOCKS[:2]), tuple(HASHES[:2]))
+    assert ledger.view().led[job.job_id].req == "\0"
+    assert list(ledger.view().trk) == ["r"]
+    assert ledger.pins_left == 98
+    assert ledger.has_pending_frees(lambda _: 1, 15.0)
+
+
+def test_only_a_generation_with_trusted_bytes_may_store():
+    ledger = make_ledger("r", "loads")
+    load(ledger, "loads")
+    assert [ledger.may_store(request) for request in ("r", "loads", "nobody")] == [True, False, False]
+    ledger.sibling_loads()
+    assert not ledger.may_store("r")
+
+
 def test_only_stored_hashes_are_known():
     ledger = make_ledger("r")
     ledger.apply_report(done(store(ledger, "r", 2)), 0.0)
