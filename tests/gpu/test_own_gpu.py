@@ -41,8 +41,9 @@ def mooncake(simulated, monkeypatch):
     pointer.value = earlier
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+@pytest.fixture
+def cluster(simulated, tmp_path_factory):
+    """It starts only where these tests run, because a pack for a real GPU cannot start a storage node."""
     with running_cluster(tmp_path_factory.mktemp("cluster"), STORE_BYTES) as running:
         yield running
 
