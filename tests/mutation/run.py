@@ -38,7 +38,7 @@ LOAD_TESTS = ("loads", "load_paths", "tier_loads", "batch", "sealed_transfers", 
 SAVE_TESTS = ("staged_save", "sealers", "tier_copies")
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
-    "staged": ("staged_save", "sealed_transfers"),
+    "staged": ("staged_save", "staged_nan", "sealed_transfers"),
     "other_writers": ("mixtures", "calls_of_a_miss"),
     "hits": ("mixtures",),
     "confirmed": ("no_local_cache",),

@@ -234,6 +234,12 @@ def test_a_plugins_configuration_counts_by_its_hash_and_not_by_its_address():
 
     first, again, other = Options("1"), Options("1"), Options("2")
     assert facts(additional_config=first) == facts(additional_config=again) != facts(additional_config=other)
+    assert facts(additional_config=first)["others"] == {"additional_config": f"{Options.__qualname__} 1"}
+
+
+def test_a_layout_that_changes_no_object_has_its_usual_name(monkeypatch):
+    monkeypatch.setattr("kvledger.identity.namespace.renamed_layouts", lambda _: {"LBNHC": "usual"})
+    assert facts()["cache"] == CACHE | {"layout": "usual"}
 
 
 def test_an_engine_that_copies_the_weights_of_its_peers_is_no_engine_with_random_weights(monkeypatch):
