@@ -26,7 +26,7 @@ class Saver(Rank):
             layer="layer.0",
             rows_with_nan=lambda rows: [at for at, row in enumerate(rows) if row.tobytes().startswith(spoiled)],
         )
-        self.staged = StagedSave(self.context, self.staging, SendQueue(self.clock), refused_retry_s=0.0)
+        self.staged = StagedSave(self.context, self.staging, SendQueue(self.clock), refused_retry_s=1.0)
 
     def save(self, blocks, job_id=1, **fields):
         self.staged.gather(self.start(Kind.STORE, blocks, job_id, **fields), PASSED)
