@@ -117,6 +117,16 @@ def test_prompts_that_come_faster_than_leases_end_leave_room_for_the_newest_prom
     assert world.serve(prompts[-1]) == len(prompts[-1].blocks)
 
 
+def test_long_prompts_that_fill_the_store_keep_the_newest_prompt_out_only_until_their_leases_end(start):
+    world = start()
+    *older, newest = (document(number, 0.45) for number in range(4))
+    for prompt in older:
+        world.serve(prompt, pause_s=1.5)
+    world.serve(newest)
+    assert world.serve(newest) < len(newest.blocks)
+    assert world.serve(newest) == len(newest.blocks)
+
+
 def test_a_short_prompt_adds_no_call_and_a_long_prompt_one_for_each_segment(start):
     world = start()
     before = world.calls()
