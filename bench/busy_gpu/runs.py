@@ -18,7 +18,7 @@ from harness.children import ChildError, run_module
 
 MOST_LATE_MS = 2000
 """A twentieth of a trial."""
-RANKS_AT_ONCE, DISK_RANKS_AT_ONCE = 12, 4
+RANKS_AT_ONCE, DISK_RANKS_AT_ONCE = 6, 4
 """Trials mostly sleep, so two cores are enough for so many simulated ranks."""
 Trials = dict[str, list[dict[str, Any]]]
 """For each side, what each seed has measured."""
