@@ -12,7 +12,7 @@ CVC5_STEPS_TOGETHER, CVC5_STEPS = 20_000, 1_000_000
 CVC5_MS = 300_000
 """Some of cvc5's steps take minutes: none of its answers comes later than this.
 
-This is wall time. The hardest obligation takes 11 s alone, and over ten times as long beside the other tests of CI.
+This is wall time, so it leaves room for a busy machine. The hardest obligation takes about 3 s on an idle one.
 """
 SEEDS = (0, 1)
 
@@ -77,6 +77,7 @@ def _refuted(facts: Sequence[z3.BoolRef], formulas: Sequence[z3.BoolRef], steps:
     solver.setOption("tlimit-per", str(CVC5_MS))
     solver.setOption("fresh-binders", "true")
     solver.setOption("full-saturate-quant", "true")  # what is bound is tried with all terms that occur
+    solver.setOption("prenex-quant", "none")  # with merged quantifiers, counting references can take minutes
     several = len(formulas) > 1  # cvc5 is weaker, and its steps dearer, where it has to be able to go back
     solver.setOption("incremental", str(several).lower())
     first = len(asserted) - len(formulas)

@@ -4,9 +4,11 @@ import json
 
 import pytest
 
-from conformance.proof import obligations
+from conformance.proof import obligations, sany, solvers
 from conformance.proof.main import main
 from conformance.proof.solvers import SOLVERS
+from conformance.proof.world import Arbitrary
+from conformance.tla import tlc
 
 
 @pytest.mark.timeout(1200)
@@ -20,3 +22,14 @@ def test_the_inductive_model_is_proved_by_both_solvers(capsys, tmp_path):
     assert both
     assert len(only_z3) == sum(len(proof.only_z3) for proof in obligations.load())
     assert len(both) + len(only_z3) == len(results)
+
+
+def test_cvc5_counts_the_references_of_a_scheduled_step_with_room_to_spare(monkeypatch):
+    """A search that is near its limit passes or fails by chance, because it depends on what the process has proved before."""
+    monkeypatch.setattr(solvers, "CVC5_STEPS", solvers.CVC5_STEPS // 3)
+    (proof,) = obligations.load()
+    prover = obligations.Prover(sany.read(tlc.find(f"{proof.module}.tla")), proof)
+    world = Arbitrary(prover.names)
+    schedule = next(part for part in prover.parts() if part.name == "Schedule")
+    goal = prover.obligations(schedule, world).goal("IndRefs")
+    assert solvers.proves("cvc5", world.axioms(), goal.hypotheses, goal.formula)
