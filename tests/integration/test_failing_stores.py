@@ -14,6 +14,7 @@ from harness.faults import Fault
 from kvledger.disk.folder import Folder
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from tests.support import live
 from tests.support.live import live_engine, on_embedded
 from tests.support.processes import wait_until
 
@@ -193,3 +194,25 @@ def test_a_failing_store_costs_only_its_own_hits_and_is_used_again(kind, failure
         wait_until(world.hits_in_store, RECOVERED_S, 0.2)
         world.engine.assert_outputs()
         world.engine.assert_idle()
+
+
+def test_a_slow_join_of_a_restarted_store_keeps_the_priority_of_the_engine(tmp_path, store, monkeypatch):
+    """A transfer thread that stays silent gets the lowest priority, and Mooncake's new threads would inherit that."""
+    connect, priorities = live.connect, []
+
+    def put_threads():
+        return {thread for thread in threading.enumerate() if thread.name == "kvledger-put"}
+
+    def connect_slowly(settings, *, name, **sizes):
+        if name == "rank0":
+            wait_until(lambda: put_threads() - first_put_threads)
+            priorities.append(os.getpriority(os.PRIO_PROCESS, threading.get_native_id()))
+        return connect(settings, name=name, **sizes)
+
+    with contextlib.ExitStack() as stack:
+        world = LocalWithDisk(stack, tmp_path, store)
+        first_put_threads = put_threads()
+        monkeypatch.setattr(live, "connect", connect_slowly)
+        world.store.stop()
+        wait_until(world.hits_in_store, RECOVERED_S, 0.2)
+    assert priorities == [os.getpriority(os.PRIO_PROCESS, threading.get_native_id())]

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvledger.background import LateError, call_within
 from kvledger.clock import real_time
 from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
@@ -18,7 +19,7 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import describe, is_store_down
 from kvledger.mooncake.forwarding import ForwardingClient
-from kvledger.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
+from kvledger.times import JOIN_AGAIN_S, JOIN_TIMEOUT_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
 
@@ -62,12 +63,16 @@ class ReconnectingClient(ForwardingClient):
             health.lose()
 
     def _reach(self) -> StoreClient | None:
-        """The next call restarts a local store that has ended. So `kvledger store stop` holds beside an idle engine."""
+        """The next call restarts a local store that has ended. So `kvledger store stop` holds beside an idle engine.
+
+        The join has its own thread. A transfer thread that waits so long gets the lowest priority, and the threads of the
+        new handle would inherit that priority for good.
+        """
         if self._health.is_away:
             return None
         try:
-            return self._handle() or self._replace_handle()
-        except KvledgerError as error:
+            return self._handle() or call_within("kvledger-join", self._replace_handle, JOIN_TIMEOUT_S)
+        except (KvledgerError, LateError) as error:
             self._health.faults.raised("join", error)
             return None
 
