@@ -141,6 +141,8 @@ class Hits:
 
     def new_step(self, scheduled_tokens: int = 0) -> None:
         self._was_step_long = 2 * scheduled_tokens > self._engine.facts.step_tokens
+        if self.overtaking.is_stopped_by_lookup and not self._was_step_long:
+            self.prefetches.skip_step()  # a prefetch that its load takes over at once only slows that load
         self.overtaking.new_step()
         if self._asked is not None:
             while self._may_have_tail:

@@ -74,6 +74,10 @@ class Overtaking:
         free = pool.get_num_free_blocks()
         return Room(self._engine.free_places(), free, spare_blocks=free - never_spare)
 
+    @property
+    def is_stopped_by_lookup(self) -> bool:
+        return self.is_stopped and bool(self._behind_lookups)
+
     def new_step(self) -> None:
         self._step += 1
         if self._beginnings:

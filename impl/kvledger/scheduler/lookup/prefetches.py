@@ -33,7 +33,7 @@ class WaitingHits:
         self._is_loading = is_loading
         self._numbers = itertools.count()
         self._unanswered: dict[HitState, bool] = {}
-        """For each request, whether only its lookup keeps it waiting in this step. Such a request needs no prefetch."""
+        """For each request, whether only a lookup keeps it waiting in this step. Such a request needs no prefetch."""
         self._hits: dict[HitState, _WaitingHit] = {}
         self._told: tuple[int, ...] = ()
         self._has_changed = False
@@ -42,6 +42,10 @@ class WaitingHits:
         """The request is in vLLM's queue, and may have a new lookup."""
         if self.most_blocks:
             self._unanswered[state] = only_for_lookup
+
+    def skip_step(self) -> None:
+        """Only a lookup has held the queue back, so the next step may admit its requests. No new prefetch begins now."""
+        self._unanswered = dict.fromkeys(self._unanswered, True)
 
     def has_left(self, state: HitState) -> None:
         """The request is admitted, or has ended."""

@@ -903,6 +903,24 @@ class TestAPrefetch:
         assert e.hits.prefetches.take(e.now) is None
         assert e.hits.prefetches.take(e.now).new
 
+    @pytest.mark.parametrize(("step_tokens", "begins_at_once"), [(16, False), (4097, True)])
+    def test_does_not_begin_in_a_short_step_that_stops_the_queue_for_an_earlier_lookup(
+        self, make, folder, step_tokens, begins_at_once
+    ):
+        e = make(folder=folder, budget=99, lookup_wait_s=0.0)
+        e.move_to_folder(4)
+        for request in (e.a, e.b):
+            e.hits.arrived(e.state(request))
+        e.store.gate.close()
+        assert e.match(e.a) == LATER
+        e.store.gate.open()
+        e.await_answers()
+        assert e.hits.match(e.state(e.b), 0, 0).stops_queue
+        e.hits.new_step(step_tokens)
+        assert (e.hits.prefetches.take(e.now) is not None) == begins_at_once
+        e.hits.new_step()
+        assert len(e.hits.prefetches.take(e.now).order) == 2
+
     def test_shortens_its_own_load_and_does_not_make_the_tier_seem_fast(self, e):
         e.begin_load()
         e.hits.took(1, 5.0)
