@@ -67,11 +67,14 @@ def page(found: Findings) -> str:
     """All tables of a run: one section for each benchmark."""
     if found.tables and not found.curves:
         return "\n\n".join(found.tables)
-    parts = ["# Benchmark results", _origin(found.notes) + "\n" + _LEGEND, *found.tables]
+    later_runs = found.notes.get("later_runs", {})
+    is_first_run_replaced = bool(later_runs) and later_runs.keys() >= set(found.notes["benchmarks"])
+    introduction = _LEGEND if is_first_run_replaced else _origin(found.notes) + "\n" + _LEGEND
+    parts = ["# Benchmark results", introduction, *found.tables]
     for section in (*SECTIONS, OTHER):
         measures = [measure for measure in found.measures if section_of(measure.name) is section]
         if measures:
-            later = found.notes.get("later_runs", {}).get(section.benchmark)
+            later = later_runs.get(section.benchmark)
             sentence = f"{section.sentence} {_origin(later)}" if later else section.sentence
             parts += [f"## {section.heading}", sentence, table(section, measures)]
     return "\n\n".join(parts)

@@ -193,6 +193,14 @@ def test_a_run_of_one_benchmark_keeps_the_results_of_the_others(tmp_path: Path) 
     assert [line.split()[0] for line in dated] == ["`burst`"]
 
 
+@pytest.mark.parametrize(("repeated", "is_named"), [(["burst"], True), (["burst", "scale"], False)])
+def test_the_page_names_the_first_run_only_while_it_has_figures(repeated: list[str], is_named: bool) -> None:
+    first = report.configuration(["burst", "scale"], quick=False) | {"date": "2001-01-01"}
+    later_runs = dict.fromkeys(repeated, first | {"date": "2099-01-01"})
+    page = report.page(Findings(notes=first | {"later_runs": later_runs}))
+    assert ("2001-01-01" in page) is is_named
+
+
 def test_the_weights_are_timed_and_the_work_of_a_device_is_counted(tmp_path: Path) -> None:
     run = bench("weights", "--quick", "--results", str(tmp_path), timeout_s=240)
     assert run.returncode == 0, run.stderr

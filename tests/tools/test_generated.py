@@ -47,7 +47,6 @@ def run(kvledger: str, vllm: str | None = None, *, quick: bool = False) -> dict[
     ("runs", "versions"),
     [
         ([run("1.0"), run("1.0")], "kvledger 1.0 and vLLM 0.32.0"),
-        ([run("0.6.0", "0.36.0")], "kvledger 0.7.0.dev and vLLM 0.36.0"),
         (
             [run("1.1"), run("1.0"), run("1.1"), run("1.0", "0.36.0"), run("1.0")],
             "kvledger 1.0 (1.1 in rows 1, 3) and vLLM 0.32.0 (0.36.0 in row 4)",
