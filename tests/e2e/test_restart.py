@@ -9,6 +9,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from harness.model import default_model
 from harness.serving import NAME, Served, free_port, running
 from kvledger.observe import metrics
@@ -55,6 +57,7 @@ def serve_and_ask(model: str, log: Path, environment: dict[str, str]) -> tuple[l
         return answer, hits
 
 
+@pytest.mark.timeout(1800)  # beside the other checks, it has taken 775 s on two slow cores
 def test_a_restarted_server_loads_the_prompts_of_all_clients(tmp_path: Path, environment: dict[str, str]) -> None:
     model = str(default_model(1))
     subprocess.run([*KVLEDGER, "doctor", model], env=os.environ | environment, check=True, timeout=BOUND_S)
