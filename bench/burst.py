@@ -88,8 +88,8 @@ def _pickle_metadata(scheduler: Any) -> None:
     """An engine sends the metadata of each step to its ranks."""
     schedule = scheduler.schedule
 
-    def schedule_and_pickle() -> Any:
-        output = schedule()
+    def schedule_and_pickle(*arguments: Any) -> Any:
+        output = schedule(*arguments)
         pickle.dumps(output.kv_connector_metadata, pickle.HIGHEST_PROTOCOL)
         return output
 
@@ -101,7 +101,7 @@ def _cpu_seconds(engine: BenchEngine, load: Load, numbers: Iterator[int]) -> flo
     waiting = [engine.request(prompt_of(next(numbers), load.tokens)) for _ in range(load.requests)]
     gc.collect()  # no side pays for the garbage of another side
     deadline, seconds = time.perf_counter() + BOUND_S, -_lookup_seconds(engine.side)
-    while waiting or engine.scheduler.has_requests():
+    while waiting or engine.is_busy:
         if time.perf_counter() > deadline:
             raise TimeoutError(f"{engine.side}: still busy after {BOUND_S:g} s")
         begin = time.thread_time()

@@ -6,7 +6,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -14,7 +14,7 @@ from vllm.v1.request import Request
 
 from bench import transfer
 from bench.connectors import Deployment, by_default, remote
-from bench.copies import EngineOfCopies, timing_the_check
+from bench.copies import timing_the_check
 from bench.engine import BOUND_S, BenchEngine
 from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
@@ -146,7 +146,8 @@ def _check_of_copies(requests: int, repetitions: int) -> list[Samples]:
     share = Samples(Row("busy engine, two ranks that are copies: the same, of the first two rounds", "%"))
     for _ in range(repetitions):
         with by_default(KVLEDGER) as deployment, deployment.environment():
-            engine = EngineOfCopies(shape_for(2 * CLIENTS, TOKENS), forward, **deployment.settings)
+            one_head_on_two_ranks = replace(shape_for(2 * CLIENTS, TOKENS), ranks=2, heads=1)
+            engine = BenchEngine(KVLEDGER, one_head_on_two_ranks, forward, **deployment.settings)
             with contextlib.closing(engine), timing_the_check() as stopwatch:
                 begin = time.perf_counter()
                 *_, loaded = Site(engine, requests).round()

@@ -10,7 +10,7 @@ import torch
 from bench.connectors import new_cluster, on_store
 from bench.harness import KVLEDGER, RAW, Findings, Options, Row, Samples
 from bench.replay.arrival import Arrival
-from bench.replay.engine import REAL_BLOCK_BYTES, Layout, ReplayEngine, sleeping
+from bench.replay.engine import REAL_BLOCK_BYTES, Layout, sleeping_engine, steady
 from harness.audit import store_client
 from harness.cluster import Cluster
 
@@ -61,17 +61,17 @@ def run(options: Options) -> Findings:
     arrivals = (Arrival(0, list(itertools.islice(numbers, PROMPT_BLOCKS)), 0) for _ in itertools.count())
     found, windows = Findings(), options.repetitions(4, 1)
     with on_store():
-        plain = ReplayEngine(RAW, [next(arrivals)], LAYOUT, sleeping(FORWARD_S)).steady(arrivals, WINDOW_S, TOGETHER)
+        plain = steady(sleeping_engine(RAW, [next(arrivals)], LAYOUT, FORWARD_S), arrivals, WINDOW_S, TOGETHER)
     for name, trouble in itertools.islice(TROUBLES.items(), 2 if options.quick else None):
         options.say(f"  the store {name}")
         with (
             new_cluster(owners=1, size=STORE_BYTES) as cluster,
             on_store(cluster.master_address),
-            contextlib.closing(ReplayEngine(KVLEDGER, [next(arrivals)], LAYOUT, sleeping(FORWARD_S))) as engine,
+            contextlib.closing(sleeping_engine(KVLEDGER, [next(arrivals)], LAYOUT, FORWARD_S)) as engine,
             trouble(cluster),
         ):
-            engine.steady(arrivals, FIRST_TIMEOUT_S, TOGETHER)
-            times = [engine.steady(arrivals, WINDOW_S, TOGETHER) for _ in range(windows)]
+            steady(engine, arrivals, FIRST_TIMEOUT_S, TOGETHER)
+            times = [steady(engine, arrivals, WINDOW_S, TOGETHER) for _ in range(windows)]
         for what, took in (("", statistics.harmonic_mean(times)), (f", worst {WINDOW_S:g} s", max(times))):
             samples = Samples(Row(f"steady load, the store {name}{what}: longer than without a connector", "%"))
             samples.add(KVLEDGER, 100 * (took / plain - 1))

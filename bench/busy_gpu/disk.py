@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from typing import Any
 from unittest import mock
 
-from bench.node.gpu import Timetable, sleep_until
+from bench.gpu import Timetable, sleep_until
 from kvledger.disk.folder import Folder
 
 

@@ -11,7 +11,7 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 from bench import stores
 from bench.busy_gpu.cases import DENSE
-from bench.node.gpu import PCIE_BYTES_PER_S, Timetable, sleep_until
+from bench.gpu import PCIE_BYTES_PER_S, Timetable, sleep_until
 
 BYTE_S = DENSE.shrink / PCIE_BYTES_PER_S
 """The time of a shrunk byte. Both models are shrunk by the same factor."""

@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from bench.node.gpu import PCIE_BYTES_PER_S
+from bench.gpu import PCIE_BYTES_PER_S
 from kvledger.settings.config import Settings
 from kvledger.worker import side  # noqa: F401 - imports all modules of a rank
 from kvledger.worker.memory.budget import beside_gpu

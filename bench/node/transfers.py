@@ -38,7 +38,7 @@ class ModelThread:
             torch.add(self._tensor, self._tensor)
         return time.perf_counter() - begin
 
-    def forward(self) -> None:
+    def forward(self, _tokens: int) -> None:
         begin = time.perf_counter()
         self._launch(self._calls)
         time.sleep(WAITING_S)
@@ -85,10 +85,10 @@ def _save(node: Node, prompt: list[int]) -> float | None:
 def _hit(node: Node, prompt: list[int]) -> float | None:
     node.forget()
     request = node.add(prompt)
-    node.look_up(request)
-    before = lock_time.held_us()
+    before: list[float | None] = []
+    node.before_load(request, lambda: before.append(lock_time.held_us()))
     node.run_until(lambda: request.request_id in node.hit_tokens)
-    held = _held_since(before)
+    held = _held_since(before[0])
     node.require_hit(request, len(prompt) - 1)
     node.drain()
     return held
@@ -100,12 +100,11 @@ def _hit_beside_model(node: Node, prompt: list[int], model: ModelThread, title: 
     node.run_until(lambda: len(model.steps) > 12)
     alone_s = statistics.median(model.steps)
     request = node.add(prompt)
-    node.look_up(request)
-    model.steps = []
+    node.before_load(request, model.steps.clear)
     node.run_until(lambda: request.request_id in node.hit_tokens)
     node.require_hit(request, len(prompt) - 1)
     yield Figure(f"the model's thread loses during {title}", "ms", 1e3 * sum(step - alone_s for step in model.steps))
     yield Figure(f"longest step during {title}", "ms", 1e3 * max(model.steps))
-    node.forward = lambda: None
+    node.forward = lambda _: None
     node.scheduler.finish_requests(other.request_id, RequestStatus.FINISHED_ABORTED)
     node.drain()

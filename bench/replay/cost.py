@@ -8,7 +8,7 @@ from dataclasses import replace
 from bench.connectors import new_cluster, on_store
 from bench.harness import EMPTY, RAW, SIDES, Measure, Options, Row, Samples
 from bench.replay.arrival import Arrival
-from bench.replay.engine import FORWARD_S, Layout, ReplayEngine, Tally, sleeping
+from bench.replay.engine import FORWARD_S, Layout, Tally, serve, sleeping_engine
 from bench.replay.fleet import groups
 from harness.audit import store_client
 
@@ -38,14 +38,14 @@ def _rounds(arrivals: Sequence[Arrival], repetitions: int) -> list[dict[str, Tal
         client = stack.enter_context(closing(store_client(cluster.master_address)))
         stack.enter_context(on_store(cluster.master_address))
         engines = [
-            stack.enter_context(closing(ReplayEngine(side, unshared(arrivals, numbers), LAYOUT, sleeping(FORWARD_S))))
+            stack.enter_context(closing(sleeping_engine(side, unshared(arrivals, numbers), LAYOUT, FORWARD_S)))
             for side in (*SIDES, RAW, EMPTY)
         ]
         for _ in range(1 + repetitions):
             sample, tallies = unshared(arrivals, numbers), {engine.side: Tally() for engine in engines}
             for engine in engines:
                 for group in groups(sample):
-                    engine.serve(group, tallies[engine.side])
+                    serve(engine, group, tallies[engine.side])
                 client.remove_all(True)
             results.append(tallies)
             engines.reverse()

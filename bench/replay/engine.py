@@ -1,14 +1,14 @@
 """The engine without a model, as it serves the requests of a trace."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 
 from bench import real_kv
-from bench.engine import BOUND_S, BenchEngine, Turn, kv_memory
+from bench.engine import BOUND_S, BenchEngine, kv_memory
 from bench.replay.arrival import BLOCK_TOKENS, Arrival
 from bench.replay.models import Model
 from kvledger_conformance.engine import compat
@@ -121,58 +121,39 @@ def shape_for(arrivals: Sequence[Arrival], layout: Layout | Scaled) -> compat.Sh
     )
 
 
-def sleeping(step_s: float) -> Callable[[int], None]:
-    """In place of a model: a full step sleeps `step_s`, and a smaller step sleeps its share."""
-    return lambda tokens: time.sleep(step_s * tokens / STEP_TOKENS)
+def sleeping_engine(side: str, arrivals: Sequence[Arrival], layout: Layout | Scaled, step_s: float) -> BenchEngine:
+    """An engine in real time. In place of a model, a full step sleeps `step_s`, and a smaller step sleeps its share."""
+
+    def forward(tokens: int) -> None:
+        time.sleep(step_s * tokens / STEP_TOKENS)
+
+    return BenchEngine(side, shape_for(arrivals, layout), forward, layout.memory)
 
 
-class ReplayEngine(BenchEngine):
-    """`forward` takes the tokens of a step. The connector gets `settings`."""
+def serve(engine: BenchEngine, arrivals: Sequence[Arrival], tally: Tally) -> None:
+    """The requests arrive together. Returns when the engine is idle. Raises TimeoutError if the engine is stuck."""
+    requests = [engine.request(*_prompt_and_answer(arrival)) for arrival in arrivals]
+    with engine.as_rank():
+        begin = engine.clock()
+        for request in requests:
+            engine.scheduler.add_request(request)
+        while engine.is_busy:
+            tally.failed_blocks += engine.step().failed_blocks
+            if engine.clock() > max(begin, engine.computed_at) + BOUND_S:
+                raise TimeoutError(f"{engine.side}: the engine is busy, but has computed nothing for {BOUND_S:g} s")
+    tally.answer_s += engine.computed_at - begin
+    tally.hits += sum(engine.hit_tokens.pop(request.request_id) // BLOCK for request in requests)
 
-    def __init__(
-        self,
-        side: str,
-        arrivals: Sequence[Arrival],
-        layout: Layout | Scaled,
-        forward: Callable[[int], None],
-        **settings: Any,
-    ) -> None:
-        super().__init__(side, shape_for(arrivals, layout), forward, layout.memory, **settings)
 
-    @property
-    def rank(self) -> Any:
-        """The connector's worker side."""
-        return self._rank
-
-    def serve(
-        self, arrivals: Sequence[Arrival], tally: Tally, after_step: Callable[[Turn], None] = lambda _: None
-    ) -> None:
-        """The requests arrive together. Returns when the engine is idle. Raises TimeoutError if the engine is stuck."""
-        requests = [self.request(*_prompt_and_answer(arrival)) for arrival in arrivals]
-        with self.as_rank():
-            begin = computed_at = time.perf_counter()
-            for request in requests:
-                self.scheduler.add_request(request)
-            while self.scheduler.has_requests():
-                turn = self.step()
-                after_step(turn)
-                tally.failed_blocks += turn.failed_blocks
-                if turn.tokens:
-                    computed_at = time.perf_counter()
-                elif time.perf_counter() > computed_at + BOUND_S:
-                    raise TimeoutError(f"{self.side}: the engine is busy, but has computed nothing for {BOUND_S:g} s")
-            tally.answer_s += computed_at - begin
-        tally.hits += sum(self.hit_tokens.pop(request.request_id) // BLOCK for request in requests)
-
-    def steady(self, arrivals: Iterator[Arrival], seconds: float, together: int) -> float:
-        """Keep so many requests open for a time, whatever the store does. Returns the seconds for each computed token."""
-        tokens, begin = 0, time.perf_counter()
-        with self.as_rank():
-            while (took := time.perf_counter() - begin) < seconds:
-                while self.scheduler.get_num_unfinished_requests() < together:
-                    self.add(*_prompt_and_answer(next(arrivals)))
-                tokens += self.step().tokens
-        return took / max(1, tokens)
+def steady(engine: BenchEngine, arrivals: Iterator[Arrival], seconds: float, together: int) -> float:
+    """Keep so many requests open for a time, whatever the store does. Returns the seconds for each computed token."""
+    tokens, begin = 0, engine.clock()
+    with engine.as_rank():
+        while (took := engine.clock() - begin) < seconds:
+            while engine.scheduler.get_num_unfinished_requests() < together:
+                engine.add(*_prompt_and_answer(next(arrivals)))
+            tokens += engine.step().tokens
+    return took / max(1, tokens)
 
 
 def _prompt_and_answer(arrival: Arrival) -> tuple[list[int], int]:

@@ -1,7 +1,7 @@
 """One replay: engines with one connector share a new store. It runs as a child process, which may import another kvledger."""
 
 import itertools
-import os
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -11,24 +11,19 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
-from bench.connectors import eviction_flags, new_cluster, on_store
-from bench.engine import IDLE_STEP_S, TimedConnector, Turn
 from bench.harness import IN_TREE, KVLEDGER
 from bench.replay.arrival import Arrival
-from bench.replay.background import Background, watching
-from bench.replay.clock import Clock, running_clock
-from bench.replay.engine import BLOCK, ReplayEngine, Scaled, Tally
+from bench.replay.engine import BLOCK, Scaled, Tally, serve, shape_for
 from bench.replay.models import MODELS
-from harness.audit import store_client
-from harness.cluster import Cluster
+from bench.simulated.engine import SimulatedEngine, Times, wait_for
+from bench.simulated.store import SimulatedStore, simulated_store
 from harness.progress import Progress, child_main
-from kvledger.assembly import Parts
 from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 
 MEMORY_BESIDE_FOLDER = 256 << 20
-BLOCK_S = 0.002
-"""The simulated time for each computed block."""
+TIMES = Times(step_s=0.0, token_s=0.002 / BLOCK)
+"""Each computed block takes 2 ms."""
 PROGRESS_S = 30.0
 
 
@@ -59,21 +54,16 @@ def replay(
     memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
     with ExitStack() as stack:
-        clock = stack.enter_context(running_clock())
-        stack.enter_context(mock.patch.object(TimedConnector, "parts", Parts(clock=clock)))
-        cluster = _start_master(stack, case.side, memory_bytes, clock)
-        if case.side == KVLEDGER:
-            cluster.start_owner(shared=True, store_owners=1)
-        client = stack.enter_context(closing(store_client(cluster.master_address)))
-        settings = _settings(
-            case, cluster.metrics_port, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
-        )
+        store = stack.enter_context(simulated_store(case.side, memory_bytes))
+        clock = store.clock
+        settings = store.settings | _settings(case, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         engines = []
-        for number in range(case.engines):
-            stack.enter_context(on_store(cluster.master_address, **_memory_of(case, number, memory_bytes)))
-            engine = ReplayEngine(case.side, arrivals, layout, lambda _: None, **settings)
+        for _ in range(case.engines):
+            engine = SimulatedEngine(case.side, shape_for(arrivals, layout), TIMES, clock, layout.memory, **settings)
+            engine.meanwhile = partial(_end_turn, engine, store)
             engines.append(stack.enter_context(closing(engine)))
-        background = stack.enter_context(watching(engines, clock, cluster))
+        if superseder := _superseder(engines[0]):  # `Parts.clock` does not reach it
+            stack.enter_context(mock.patch.object(sys.modules[superseder.__module__], "real_time", clock))
         trace_begins = clock() - arrivals[0].at_s
         tally = Tally()
         done = 0
@@ -84,14 +74,14 @@ def replay(
                 tally = Tally()
             clock.advance_to(trace_begins + group[0].at_s)
             for engine in engines:
-                background.finish(engine)
+                _remove_old_states(engine)
             chosen = [engines[int(target)] for target in targets[done : done + len(group)]]
             for engine in filter(chosen.__contains__, engines):
                 own = [one for one, target in zip(group, chosen, strict=True) if target is engine]
-                engine.serve(own, tally, partial(_end_step, engine, clock, background))
+                serve(engine, own, tally)
                 engine.await_files()
             if case.folder:
-                client.remove_all(True)  # so only the folder's choice decides what hits
+                store.client.remove_all(True)  # so only the folder's choice decides what hits
             done += len(group)
             if time.monotonic() > shown_at + PROGRESS_S:
                 shown_at = time.monotonic()
@@ -99,25 +89,26 @@ def replay(
     return tally
 
 
-def _start_master(stack: ExitStack, side: str, memory_bytes: int, clock: Clock) -> Cluster:
-    """Only the master gets the clock's library. Processes that start later have real time."""
-    usual = os.environ.get("LD_PRELOAD", "")
-    stack.enter_context(mock.patch.dict(os.environ, LD_PRELOAD=clock.preload))
-    cluster = stack.enter_context(new_cluster(0, memory_bytes, eviction_flags(side)))
-    os.environ["LD_PRELOAD"] = usual
-    return cluster
+def _end_turn(engine: SimulatedEngine, store: SimulatedStore) -> None:
+    _remove_old_states(engine)
+    store.await_eviction()
 
 
-def _end_step(engine: ReplayEngine, clock: Clock, background: Background, turn: Turn) -> None:
-    clock.advance(BLOCK_S * turn.tokens / BLOCK or IDLE_STEP_S)
-    background.finish(engine)
-    background.await_eviction()
+def _remove_old_states(engine: SimulatedEngine) -> None:
+    if superseder := _superseder(engine):
+        superseder._queue(lambda: None)  # noqa: SLF001 - its own timer waits in real time
+        wait_for(lambda: superseder.wait_idle(1.0), "the removal of old states")
 
 
-def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
+def _superseder(engine: SimulatedEngine) -> Any:
+    """None without recurrent state or windows, and in the early releases that `--against` can run."""
+    superseder = getattr(engine.connector.scheduler_side, "superseder", None) if engine.side == KVLEDGER else None
+    return superseder if superseder and hasattr(sys.modules[superseder.__module__], "real_time") else None
+
+
+def _settings(case: Case, folder: str) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if case.side == KVLEDGER:
-        settings["master_http"] = f"127.0.0.1:{metrics_port}"
         settings["decline_slow_loads"] = False  # loads take real time, so a slow machine would decline hits
     if case.record_dir:
         settings["record_dir"] = case.record_dir
@@ -128,11 +119,6 @@ def _settings(case: Case, metrics_port: int, folder: str) -> dict[str, Any]:
     if case.folder:
         settings |= {"disk_dir": folder, "disk_size": OWN_BYTES + case.blocks * 2 * PAGE}
     return settings
-
-
-def _memory_of(case: Case, engine: int, memory_bytes: int) -> dict[str, Any]:
-    """As by default, the in-tree connector has the store's memory in a rank. A share for each engine could be too small."""
-    return {"mode": "embedded", "global_segment_size": memory_bytes} if case.side != KVLEDGER and not engine else {}
 
 
 def groups(arrivals: Sequence[Arrival]) -> Iterator[list[Arrival]]:

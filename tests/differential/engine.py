@@ -1,40 +1,25 @@
-"""vLLM's scheduler, a connector and a real store, in simulated time.
-
-Transfers and lookups are real, but the clock stands still until they have ended. So a workload gives the same result on a
-busy host and on an idle host.
-"""
+"""Plays a workload on one simulated engine, and notes what becomes of each request."""
 
 import contextlib
-import functools
 import itertools
-import time
 from collections import deque
 from dataclasses import dataclass, field
-from unittest import mock
 
 import torch
-from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import RequestStatus
 
 from bench.connectors import new_cluster, on_store
-from bench.engine import BenchEngine
-from bench.harness import IN_TREE, KVLEDGER, RAW
+from bench.harness import KVLEDGER, RAW
+from bench.simulated.clock import Clock
+from bench.simulated.engine import SimulatedEngine
 from harness.audit import store_client
-from kvledger.assembly import Parts
-from kvledger.connector import MooncakeLedgerConnector
 from kvledger.protocol import Kind
-from kvledger.scheduler.lookup.service import LookupService
 from kvledger_conformance.engine import compat
-from kvledger_conformance.engine.core import Workers
 from tests.differential.workloads import COLD, FORGETFUL, LONGEST, RESET, RESET_RUNNING
 from tests.support.cores import EarlyCore
 from tests.support.free_queue import is_intact
-from tests.support.limits import HANG_S
 from tests.support.workers import Worker
 
-STEP_S, TOKEN_S = 0.02, 1e-4
-"""A step takes `STEP_S`, plus `TOKEN_S` for each token. That is about Llama 70B on four GPUs."""
-EMPTY_STEP_S = 0.001
 MOST_STEPS = 50_000
 STORE_BYTES = 256 << 20
 _texts = itertools.count(1)
@@ -74,13 +59,6 @@ class Outcome:
         return cls(**fields | {"requests": [Served(**one) for one in fields["requests"]]})
 
 
-class Clock:
-    now_s = 0.0
-
-    def __call__(self):
-        return self.now_s
-
-
 @contextlib.contextmanager
 def running_store():
     """Yields a client. Engines that are made inside the block use this store."""
@@ -92,59 +70,28 @@ def running_store():
         yield client
 
 
-def _wait_for(is_done, what):
-    deadline = time.monotonic() + HANG_S
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"{what} has not ended within {HANG_S:g} s")
-        time.sleep(0.0001)
-
-
-class Engine(BenchEngine):
+class Engine(SimulatedEngine):
     """Each connector has its default settings, except for `Setup.writes_back`."""
 
     def __init__(self, side, setup, store):
-        self.clock = Clock()
         self._store = store
-        self._gpu_free_s = 0.0
-        self._late = deque(KVConnectorOutput() for _ in range(setup.late_steps))
         self._forgets = False
-        self._lookup_s = setup.lookup_s
-        self._step_s, self._token_s = STEP_S, TOKEN_S
-        parts = Parts(clock=self.clock)
+        self._times = setup.times
         self.writes_back = setup.writes_back and side == KVLEDGER
         settings = {"write_policy": "write_back"} if self.writes_back else {}
+        super().__init__(side, setup.shape, setup.times, Clock(), _memory, **settings)
 
-        def make_scheduler():
-            BenchEngine.__init__(self, side, setup.shape, memory=_memory, **settings)
-            return self.scheduler
+    def _make_core(self, make_scheduler, workers):
+        """As at a real start, kvledger finds the core, and so hears of resets and reads the weights."""
+        core = EarlyCore(_with_weights(workers))
+        core.start(make_scheduler)
+        return core
 
-        core = EarlyCore(_with_weights(Workers(self._launch)))
-        with (
-            mock.patch.object(MooncakeLedgerConnector, "parts", parts),
-            mock.patch("bench.engine.TimedConnector.parts", parts),
-        ):
-            core.start(make_scheduler)
-        self.on_step = _ignore
-        """Hears of each step, with the times at which the GPU begins and ends the step."""
-        self.core = core
-        if setup.depth == 1:
-            self.core.batch_queue = None
-        if side == KVLEDGER:
-            self._time_lookups(self.connector.scheduler_side._lookups, setup.lookup_s)
-
-    def _time_lookups(self, service, lookup_s):
-        def ask(*arguments):
-            lookup = LookupService.ask(service, *arguments)
-            _wait_for(lambda: lookup.done, "a lookup")
-            return lookup
-
-        def result(lookup, wait_s):
-            left_s = lookup.asked_at + lookup_s - self.clock.now_s
-            self.clock.now_s += max(0.0, min(left_s, wait_s))
-            return LookupService.result(service, lookup, 0.0) if left_s <= wait_s else None
-
-        service.ask, service.result = ask, result
+    def _run_ranks(self, step):
+        results = super()._run_ranks(step)
+        if self._forgets:
+            self._store.remove_all(True)
+        return results
 
     def play(self, workload, *, speed=1.0):
         """Each workload has new texts, and begins with an empty cache."""
@@ -153,7 +100,7 @@ class Engine(BenchEngine):
         for ask in workload.asks:
             document = documents.setdefault(ask.document, next(_texts))
             prompts.append([document] * ask.shared + [next(_texts)] * ask.own)
-        self._step_s, self._token_s = STEP_S / speed, TOKEN_S / speed
+        self.step_s, self.token_s = self._times.step_s / speed, self._times.token_s / speed
         with self.as_rank():
             if self.side != RAW:
                 self._store.remove_all(True)
@@ -163,7 +110,7 @@ class Engine(BenchEngine):
             self._forgets = workload.store == FORGETFUL and self.side != RAW
             outcome = _Play(self, workload, prompts).run()
             self.on_step = _ignore
-            self._drain()
+            self.run()
             self._check_pool()
             self._forgets = False
             for served, prompt in zip(outcome.requests, prompts, strict=True):
@@ -175,7 +122,7 @@ class Engine(BenchEngine):
         if self.writes_back:  # a prefill for another engine is written through
             request.kv_transfer_params = {"do_remote_decode": True}
         self.scheduler.add_request(request)
-        self._drain()
+        self.run()
 
     def _check_pool(self):
         pool = self.scheduler.kv_cache_manager.block_pool
@@ -186,63 +133,14 @@ class Engine(BenchEngine):
         request = self.add([*prompt, 0][:LONGEST])
         tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         if tokens is None:
-            self.clock.now_s += self._lookup_s
+            self.clock.advance(self._times.lookup_s)
             tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         self.abort(request)
-        self._drain()
+        self.run()
         return tokens
 
     def abort(self, request):
         self.scheduler.finish_requests([request.request_id], RequestStatus.FINISHED_ABORTED)
-
-    @property
-    def is_busy(self):
-        return bool(self.core.batch_queue) or self.scheduler.has_requests()
-
-    def _drain(self):
-        for _ in range(MOST_STEPS):
-            if not self.is_busy:
-                return
-            self.turn()
-        raise TimeoutError(f"{self.side} is still busy after {MOST_STEPS} steps")
-
-    def turn(self):
-        """One turn of vLLM's engine loop."""
-        self.core.step() if self.core.batch_queue is None else self.core.step_with_batch_queue()
-
-    def _launch(self, output):
-        """The GPU is a timetable. Returns the function with which vLLM waits for the step's output."""
-        tokens = output.total_num_scheduled_tokens
-        began_s = max(self.clock.now_s, self._gpu_free_s)
-        ends_s = self._gpu_free_s = began_s + (self._step_s + tokens * self._token_s if tokens else EMPTY_STEP_S)
-        self.on_step(output, began_s, ends_s)
-        sampled = self.sample(output)
-        results = self._run_hooks(output)
-
-        @functools.cache
-        def wait():
-            self.clock.now_s = max(self.clock.now_s, ends_s)
-            self._late.append(results())
-            return compat.runner_output(sampled, self._late.popleft())
-
-        return wait
-
-    def _run_hooks(self, output):
-        if self.side == RAW:
-            return KVConnectorOutput
-        results = self._hooks.step(output, output.kv_connector_metadata, lambda: None, self._await_transfers)
-        self._await_transfers()
-        if self._forgets:
-            self._store.remove_all(True)
-        return results
-
-    def _await_transfers(self):
-        if self.side == IN_TREE:
-            worker = self._rank.connector_worker
-            queues = [thread.request_queue for thread in (worker.kv_send_thread, *worker.kv_recv_threads)]
-            _wait_for(lambda: not any(queue.unfinished_tasks for queue in queues), "a transfer")
-        elif not self._rank.rank_side.wait_idle(HANG_S):
-            raise TimeoutError(f"a transfer has not ended within {HANG_S:g} s")
 
 
 def _ignore(*_arguments):
@@ -274,7 +172,7 @@ class _Play:
         self._engine = engine
         self._call = workload.call
         self._is_cold = workload.store == COLD
-        self._began_s = engine.clock.now_s
+        self._began_s = engine.clock()
         self._outcome = Outcome([Served() for _ in prompts])
         self._coming = deque(zip(workload.asks, prompts, self._outcome.requests, strict=True))
         self._open = {}
@@ -284,14 +182,14 @@ class _Play:
 
     @property
     def _now_s(self):
-        return self._engine.clock.now_s - self._began_s
+        return self._engine.clock() - self._began_s
 
     def run(self):
         for _ in range(MOST_STEPS):
             if self._coming and not self._engine.is_busy:
-                self._engine.clock.now_s = max(self._engine.clock.now_s, self._began_s + self._coming[0][0].at_s + 1e-9)
+                self._engine.clock.advance_to(self._began_s + self._coming[0][0].at_s + 1e-9)
             self._send()
-            self._engine.turn()
+            self._engine.step()
             self._receive()
             self._make_call()
             if not (self._coming or self._open):
@@ -307,9 +205,10 @@ class _Play:
             self._engine.scheduler.add_request(request)
             self._open[request.request_id] = request, ask, served
 
-    def _scheduled(self, output, began_s, ends_s):
+    def _scheduled(self, step):
+        output = step.output
         if output.total_num_scheduled_tokens:
-            self._outcome.steps.append((began_s - self._began_s, ends_s - self._began_s))
+            self._outcome.steps.append((step.begins_at - self._began_s, step.ends_at - self._began_s))
         if self._outcome.call_succeeded is None:
             self._outcome.preemptions += len(output.preempted_req_ids or ())
         for request, _, served in self._open.values():

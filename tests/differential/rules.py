@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from tests.differential.engine import STEP_S, Outcome
+from tests.differential.engine import Outcome
 from tests.differential.workloads import COLD, FORGETFUL, WARM, Setup, Workload
 
 HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
@@ -165,7 +165,9 @@ class Comparison:
     def _against_earlier(self):
         longest_step_s = max(end - begin for begin, end in self.ours.steps)
         loads = sum(served.store_hit > 0 for served in self.ours.requests)
-        empty_places_s = loads * (self.setup.depth + self.setup.late_steps + 1) * STEP_S / self.setup.places
+        empty_places_s = (
+            loads * (self.setup.depth + self.setup.late_steps + 1) * self.setup.times.step_s / self.setup.places
+        )
         measures = {
             "saved tokens": (self._unsaved, 0),
             "hit tokens": (self._misses, self._hits_slack),

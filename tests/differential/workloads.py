@@ -4,6 +4,8 @@ import random
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from bench.simulated.engine import Times
+from bench.simulated.link import CopyTimes
 from kvledger_conformance.engine import compat
 
 FORGETFUL, COLD, WARM = "forgetful", "cold", "warm"
@@ -30,6 +32,10 @@ class Setup:
     lookup_s: float = 0.0
     writes_back: bool = False
     """kvledger has `write_policy: write_back`. Only with full attention."""
+
+    @property
+    def times(self):
+        return Times(lookup_s=self.lookup_s, copies=CopyTimes(), late_steps=self.late_steps)
 
     @property
     def shape(self):

@@ -12,8 +12,8 @@ import pytest
 from bench import commits, plots, report
 from bench.busy_gpu.cases import FROM_MEMORY, NEW
 from bench.busy_gpu.runs import summary
+from bench.gpu import Event, Timetable
 from bench.harness import IN_TREE, KVLEDGER, RAW, Curve, Findings, Measure, Row, Samples, alternating
-from bench.node.gpu import Event, Timetable
 from bench.result_files import Results
 from bench.sections import SECTIONS
 from bench.sides import BASELINE, BASELINE_COMMIT, OWN_CACHE, TITLES

@@ -11,7 +11,7 @@ from bench.connectors import new_cluster, on_store
 from bench.harness import IN_TREE, KVLEDGER, RAW, SIDES, Options
 from bench.replay import cost, fleet, runs
 from bench.replay.arrival import Arrival
-from bench.replay.engine import POOL_BLOCKS, ReplayEngine, Scaled, Tally, sleeping
+from bench.replay.engine import POOL_BLOCKS, Scaled, Tally, serve, sleeping_engine
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace
 from bench.stores import installed
@@ -50,10 +50,10 @@ def test_only_blocks_that_arrived_count_as_hits(side):
     gets = {name: losing(name) for name in ("batch_get_into", "batch_get_into_multi_buffers")}
     with new_cluster(0, 64 << 20) as cluster, installed(type("Losing", (real,), gets)):
         cluster.start_owner(store_owners=1)
-        engine = partial(ReplayEngine, side, ARRIVALS, Scaled(MODELS["llama"]), sleeping(0.01))
+        engine = partial(sleeping_engine, side, ARRIVALS, Scaled(MODELS["llama"]), 0.01)
         with on_store(cluster.master_address), closing(engine()) as first, closing(engine()) as second:
-            first.serve(ARRIVALS[:1], tally := Tally())
-            second.serve(ARRIVALS[2:], tally)
+            serve(first, ARRIVALS[:1], tally := Tally())
+            serve(second, ARRIVALS[2:], tally)
     assert (tally.hits, bool(tally.failed_blocks)) == (1, True)
 
 

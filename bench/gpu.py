@@ -2,6 +2,7 @@
 
 import threading
 import time
+from collections.abc import Callable
 
 PCIE_BYTES_PER_S = 50e9
 
@@ -13,14 +14,15 @@ def sleep_until(moment: float) -> None:
 class Timetable:
     """A device that does one piece of work after the other. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self.free_at = 0.0
+        self._clock = clock
         self._lock = threading.Lock()
 
     def launch(self, seconds: float, after: float = 0.0) -> float:
         """Returns the time at which this work ends."""
         with self._lock:
-            self.free_at = max(time.perf_counter(), self.free_at, after) + seconds
+            self.free_at = max(self._clock(), self.free_at, after) + seconds
             return self.free_at
 
 

@@ -1,4 +1,4 @@
-"""The simulated time of a replay. Mooncake's master reads it, too, so a lease covers the same requests on every machine."""
+"""Simulated time. Mooncake's master can read it, too, so that a lease covers the same requests on every machine."""
 
 import contextlib
 import mmap
@@ -12,14 +12,10 @@ from pathlib import Path
 
 
 class Clock:
-    """Seconds since 1970. They pass only when the replay says so. Made by `running_clock`."""
+    """Seconds that pass only when somebody says so."""
 
-    def __init__(self, shared_ns: memoryview, library: Path) -> None:
-        self._shared_ns = shared_ns
-        self._now = 0.0
-        self.preload = f"{library} {os.environ.get('LD_PRELOAD', '')}"
-        """`LD_PRELOAD` of a master that reads this clock."""
-        self.advance_to(time.time())
+    def __init__(self, now: float = 0.0) -> None:
+        self._now = now
 
     def __call__(self) -> float:
         return self._now
@@ -27,17 +23,31 @@ class Clock:
     def advance_to(self, moment: float) -> None:
         """A moment in the past changes nothing."""
         self._now = max(self._now, moment)
-        self._shared_ns[0] = round(1e9 * self._now)
 
     def advance(self, seconds: float) -> None:
         self.advance_to(self._now + seconds)
 
 
+class MasterClock(Clock):
+    """A clock that a master reads, in seconds since 1970. Made by `master_clock`."""
+
+    def __init__(self, shared_ns: memoryview, library: Path) -> None:
+        super().__init__()
+        self._shared_ns = shared_ns
+        self.preload = f"{library} {os.environ.get('LD_PRELOAD', '')}"
+        """`LD_PRELOAD` of that master."""
+        self.advance_to(time.time())
+
+    def advance_to(self, moment: float) -> None:
+        super().advance_to(moment)
+        self._shared_ns[0] = round(1e9 * self())
+
+
 @contextlib.contextmanager
-def running_clock() -> Iterator[Clock]:
+def master_clock() -> Iterator[MasterClock]:
     """Builds `clock.c`. Raises RuntimeError without gcc."""
     if not shutil.which("gcc"):
-        raise RuntimeError("a replay needs gcc, to give Mooncake's master the trace's time; install gcc")
+        raise RuntimeError("gcc is missing, and Mooncake's master cannot get a simulated clock without it; install gcc")
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         path, library = Path(folder, "clock"), Path(folder, "clock.so")
         source = Path(__file__).with_suffix(".c")
@@ -45,4 +55,4 @@ def running_clock() -> Iterator[Clock]:
         subprocess.run(command, check=True, timeout=120)
         path.write_bytes(bytes(8))
         with path.open("r+b") as file, mmap.mmap(file.fileno(), 0) as memory, memoryview(memory).cast("q") as shared:
-            yield Clock(shared, library)
+            yield MasterClock(shared, library)
