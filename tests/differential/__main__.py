@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -16,7 +17,8 @@ from pathlib import Path
 
 from bench import commits
 from bench.harness import KVLEDGER
-from tests.differential import search
+from kvledger.mooncake.host.installed import installed_version
+from tests.differential import fleets, search
 from tests.differential.engine import Outcome, running_store
 
 SEED_LIMIT_S = 1800
@@ -32,6 +34,8 @@ def parse(argv):
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--against", metavar="COMMIT")
     either.add_argument("--write-back", action="store_true")
+    either.add_argument("--fleets", action="store_true")
+    either.add_argument("--no-fleets", action="store_true")
     parser.add_argument("--show", action="store_true")
     parser.add_argument("--outcomes", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args(argv)
@@ -76,12 +80,28 @@ def report(seed, comparisons, counts, *, shows):
             if shows:
                 show(comparison)
             else:
-                print(
-                    f"    ./dev compare --seed {seed} --count 1 --show{' --write-back' * comparison.setup.writes_back}"
-                )
+                only = "--write-back" if comparison.setup.writes_back else "--no-fleets"
+                print(f"    ./dev compare --seed {seed} --count 1 --show {only}")
+
+
+def play_fleet(seed, began, counts, *, shows):
+    """Returns kvledger's lead for each traffic."""
+    setup, traffics = fleets.draw(seed)
+    print(f"{time.monotonic() - began:5.0f} s  seed {seed}: {setup}", flush=True)
+    leads = []
+    for traffic, rates in zip(traffics, fleets.compare(setup, traffics, always_repeats=shows), strict=True):
+        counts["traffics of fleets"] += 1
+        leads.append(rates.lead)
+        print(f"  {'FINDING, fleet: ' * rates.is_loss}{rates} ({traffic})", flush=True)
+        if rates.is_loss:
+            counts["FINDING, fleet"] += 1
+            print(f"    ./dev compare --seed {seed} --count 1 --fleets  # on Mooncake {installed_version()}")
+    return leads
 
 
 def draws_of(seed, options):
+    if options.fleets:
+        return
     if not options.write_back:
         yield search.draw(seed)
     if options.write_back or (seed % WRITE_BACK_EVERY == 0 and not options.against):
@@ -93,6 +113,7 @@ def main(argv=None):
     os.environ.setdefault("MC_LOG_LEVEL", "ERROR")
     began = time.monotonic()
     counts = Counter()
+    leads = []
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(running_store())
         if options.outcomes:
@@ -107,10 +128,14 @@ def main(argv=None):
                 print(f"{time.monotonic() - began:5.0f} s  seed {seed}: {setup}", flush=True)
                 earlier = earlier_outcomes(seed, folder) if options.against else None
                 report(seed, search.compare(setup, workloads, store, earlier), counts, shows=options.show)
+            if not (options.no_fleets or options.against or options.write_back):
+                leads += play_fleet(seed, began, counts, shows=options.show)
             if options.count is None and time.monotonic() > began + 60 * options.minutes:
                 break
     for name, count in sorted(counts.items()):
         print(f"{count:6}  {name}")
+    if leads:
+        print(f"kvledger's lead in fleets: {statistics.mean(leads):+.1f} points on average, {min(leads):+.1f} at worst")
     return int(any(name.startswith("FINDING") for name in counts))
 
 

@@ -45,6 +45,8 @@ class Served:
 class Outcome:
     requests: list[Served]
     end_s: float = 0.0
+    idle_s: float = 0.0
+    """How long the GPU has computed nothing, although a request was open."""
     preemptions: int = 0
     call_succeeded: bool | None = None
     written_back: int = 0
@@ -208,7 +210,7 @@ class _Play:
     def _scheduled(self, step):
         output = step.output
         if output.total_num_scheduled_tokens:
-            self._outcome.steps.append((step.begins_at - self._began_s, step.ends_at - self._began_s))
+            self._note_time(step.begins_at - self._began_s, step.ends_at - self._began_s)
         if self._outcome.call_succeeded is None:
             self._outcome.preemptions += len(output.preempted_req_ids or ())
         for request, _, served in self._open.values():
@@ -222,6 +224,12 @@ class _Play:
                 served.store_hit = new.num_computed_tokens - served.own_hit
         if self._engine.writes_back:
             self._count_write_backs(output.kv_connector_metadata.plan.jobs)
+
+    def _note_time(self, begins_s, ends_s):
+        steps = self._outcome.steps
+        has_work_since_s = min(ask.at_s for _, ask, _ in self._open.values())
+        self._outcome.idle_s += begins_s - max(has_work_since_s, steps[-1][1] if steps else 0.0)
+        steps.append((begins_s, ends_s))
 
     def _count_write_backs(self, jobs):
         for job in jobs:

@@ -8,7 +8,7 @@ from tests.differential.workloads import COLD, FORGETFUL, WARM, Setup, Workload
 
 HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
 """The documented defaults. They are not imported, so that a longer default is a finding."""
-TIME_SHARE = 0.02
+TIME_SHARE, IDLE_SHARE = 0.02, 0.01
 HANDICAPS = (0.98, 0.96, 0.94, 0.92, 0.9)
 """After a loss, the engine without a connector plays again with these shares of its speed, and of its cache."""
 
@@ -49,6 +49,8 @@ class Comparison:
         if self.workload.store == WARM or self.setup.writes_back:
             found += self._against_plain("end", lambda outcome: outcome.end_s, self._end_slack)
             found += self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
+        if not any(served.store_hit for served in self.ours.requests):
+            found += self._against_plain("idle GPU", lambda outcome: outcome.idle_s, self._idle_slack)
         return found + (self._against_earlier() if self.earlier else [])
 
     # -- measures: less is better ------------------------------------------
@@ -100,6 +102,10 @@ class Comparison:
     @property
     def _end_slack(self):
         return HIT_WAIT_S + TIME_SHARE * self.plain[0].end_s + self._lookups_s(len(self._patient))
+
+    @property
+    def _idle_slack(self):
+        return IDLE_SHARE * self.plain[0].end_s + len(self.workload.asks) * self.setup.lookup_s
 
     def _delay_slack(self, number):
         ask, served = self.workload.asks[number], self.ours.requests[number]

@@ -6,15 +6,16 @@ from dataclasses import replace
 from bench.harness import IN_TREE, KVLEDGER, RAW
 from tests.differential.engine import Engine
 from tests.differential.rules import HANDICAPS, Comparison
-from tests.differential.workloads import draw_setup, draw_workload
+from tests.differential.workloads import draw_long_batch, draw_setup, draw_workload
 
 WORKLOADS = 6
-"""Of one seed. They share their engines, because Mooncake needs a second to close a client."""
+"""Of one seed, beside its batch of long prompts. They share their engines, because Mooncake needs a second to close a client."""
 
 
 def draw(seed, *, writes_back=False):
     setup = draw_setup(seed, writes_back=writes_back)
-    return setup, [draw_workload(f"{seed} {number}", setup) for number in range(WORKLOADS)]
+    workloads = [draw_workload(f"{seed} {number}", setup) for number in range(WORKLOADS)]
+    return setup, [*workloads, draw_long_batch(seed)]
 
 
 def outcomes(side, setup, workloads, store):

@@ -14,6 +14,8 @@ RESET, RESET_RUNNING = "reset", "reset of running requests"
 LONGEST = 18_432
 """Tokens of a prompt and its answer."""
 WINDOWS = {"full attention": (), "sliding window": (None, 1024), "recurrent state": (None, compat.STATE)}
+INSTANT, FAST, USUAL = CopyTimes(), CopyTimes(3e-5, 1.5e-5), CopyTimes(7e-5, 3e-5)
+"""With Qwen3-8B, `USUAL` stands for the published speeds: saves reach 2.1 GB/s, and loads 5 GB/s."""
 
 
 @dataclass(frozen=True)
@@ -30,12 +32,13 @@ class Setup:
     late_steps: int = 0
     """The ranks' results reach the scheduler so many steps late."""
     lookup_s: float = 0.0
+    copies: CopyTimes = INSTANT
     writes_back: bool = False
     """kvledger has `write_policy: write_back`. Only with full attention."""
 
     @property
     def times(self):
-        return Times(lookup_s=self.lookup_s, copies=CopyTimes(), late_steps=self.late_steps)
+        return Times(lookup_s=self.lookup_s, copies=self.copies, late_steps=self.late_steps)
 
     @property
     def shape(self):
@@ -98,6 +101,7 @@ def draw_setup(seed, *, writes_back=False):
         policy=draw.choice(["fcfs", "fcfs", "priority"]),
         late_steps=draw.choice([0, 0, 1]),
         lookup_s=draw.choice([0.0, 0.0, 0.002, 0.02]),
+        copies=draw.choice([INSTANT, FAST, USUAL, USUAL]),
         writes_back=writes_back,
     )
 
@@ -113,6 +117,17 @@ def draw_workload(seed, setup):
     store = draw.choice([FORGETFUL, COLD, FORGETFUL if kind is _conversations else WARM, WARM])
     call = draw.choice([None, RESET, RESET, RESET_RUNNING])
     return Workload(tuple(sorted(asks, key=lambda ask: ask.at_s)), store, call)
+
+
+def draw_long_batch(seed):
+    """Long prompts with short answers come at once, as in a scoring job. Each may take more than half of a small cache."""
+    draw = random.Random(f"long batch {seed}")
+    if draw.random() < 0.7:
+        asks = [Ask(0.0, document, _length(draw, LONGEST - 64), 8, 1) for document in range(draw.randint(4, 8))]
+    else:
+        tokens = _length(draw, LONGEST - 1024)
+        asks = [Ask(0.0, 0, tokens, draw.randint(200, 600), 1) for _ in range(draw.randint(16, 48))]
+    return Workload(tuple(asks), draw.choice([FORGETFUL, COLD]))
 
 
 def _length(draw, usual):
