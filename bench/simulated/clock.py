@@ -10,6 +10,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+HEAD_START_S = 30 * 86_400.0
+"""A master's clock must stay ahead of real time. Otherwise a timed wait of Mooncake 0.3.14 never sleeps, and takes a core."""
+
 
 class Clock:
     """Seconds that pass only when somebody says so."""
@@ -36,7 +39,7 @@ class MasterClock(Clock):
         self._shared_ns = shared_ns
         self.preload = f"{library} {os.environ.get('LD_PRELOAD', '')}"
         """`LD_PRELOAD` of that master."""
-        self.advance_to(time.time())
+        self.advance_to(time.time() + HEAD_START_S)
 
     def advance_to(self, moment: float) -> None:
         super().advance_to(moment)
