@@ -39,13 +39,18 @@ class Ask(NamedTuple):
 
 
 class Clients:
-    """Draws the sessions of each kind."""
+    """Draws the sessions of each kind. The clients of one traffic have the same habits."""
 
     def __init__(self, draw: random.Random) -> None:
         self._draw = draw
         self._numbers = itertools.count()
         self._tools = self.text(1500, 2500)
         self._system_prompts = [self.text(300, 3000) for _ in range(4)]
+        self._longest_document = draw.choice([5000, 5000, 12_000])
+        self._returns = draw.choice([0.3, 0.3, 0.6])
+        """The chance that a document gets a further question."""
+        self._pause_s = draw.choice([1.0, 2.0, 2.0, 5.0])
+        """The shortest pause between two requests of a session."""
 
     def text(self, least: int, most: int) -> Text:
         return Text(next(self._numbers), self._draw.randint(least, most))
@@ -53,22 +58,26 @@ class Clients:
     def session(self, kind: str) -> Session:
         return {DOCUMENTS: self._document, AGENTS: self._agent, CHATS: self._chat, POPULAR: self._question}[kind]()
 
+    def _pause(self) -> float:
+        return self._pause_s * self._draw.uniform(1, 2)
+
     def _document(self) -> Session:
-        document = self.text(2000, self._draw.choice([5000, 5000, 12_000]))
-        for _ in range(self._draw.choice([1, 1, 2, 2, 3])):
-            yield self._draw.uniform(2, 6), (document, self.text(20, 60))
+        document = self.text(2000, self._longest_document)
+        yield 0.0, (document, self.text(20, 60))
+        while self._draw.random() < self._returns:
+            yield self._pause(), (document, self.text(20, 60))
 
     def _agent(self) -> Session:
         prompt: Prompt = (self._tools, self.text(2000, 8000))
         for _ in range(self._draw.randint(3, 10)):
-            yield self._draw.uniform(2, 7), prompt
+            yield self._pause(), prompt
             prompt += (self.text(300, 1200),)
 
     def _chat(self) -> Session:
         prompt: Prompt = (self._system_prompt(),)
         for _ in range(self._draw.randint(1, 6)):
             prompt += (self.text(100, 800),)
-            yield self._draw.uniform(3, 12), prompt
+            yield 2 * self._pause(), prompt
 
     def _question(self) -> Session:
         yield 0.0, (self._system_prompt(), self.text(100, 1500))
