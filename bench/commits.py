@@ -12,6 +12,14 @@ def exists(commit: str) -> bool:
     return subprocess.run(check, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
+def head() -> str | None:
+    """The checkout's commit. None without Git's history."""
+    done = subprocess.run(
+        ["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    return done.stdout.strip() or None
+
+
 def unpack(commit: str, folder: Path) -> None:
     """The commit brings its own harness, which imports modules that later commits may have moved."""
     archive = subprocess.run(["git", "archive", commit, "impl", "harness"], cwd=ROOT, capture_output=True, check=True)
