@@ -16,6 +16,7 @@ from harness.faults import Fault
 from kvledger.faults import Faults
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
+from kvledger.observe import metrics
 from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import INVALIDATE, RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S
@@ -118,6 +119,14 @@ def test_the_whole_prefix_stays_until_the_time_of_its_last_turn_is_over(engines,
     engine.assert_right()
     skipped.s = 1200
     evict(kept)
+
+
+def test_the_calls_for_a_kept_prefix_are_counted(engines):
+    engine = engines()
+    meter = engine.connector.scheduler_side.meter
+    serve(engine, PROMPT, "10m")
+    meter.on = True
+    wait_until(lambda: metrics.LEASE_CALLS.series(metrics.SCHEDULER) in meter.take({}))
 
 
 def test_a_local_hit_that_the_store_has_lost_is_stored_again(engines):

@@ -9,7 +9,6 @@ import pytest
 from kvledger.disk.folder import Folder
 from kvledger.keys import Form
 from kvledger.protocol import Ledger, selection
-from kvledger.scheduler import renewals
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.retention import renewer
 from kvledger_conformance.engine.compat import STATE
@@ -46,8 +45,6 @@ def counts(monkeypatch):
     build = Rechecks.__init__
     monkeypatch.setattr(Rechecks, "__init__", lambda *given: build(*given[:5], 3600.0, *given[6:]))
     monkeypatch.setattr(renewer, "RENEW_S", 3600.0)
-    for period in ("GATHER_S", "RENEW_S", "LEASE_S"):  # of the leases that order a long prompt's eviction
-        monkeypatch.setattr(renewals, period, 3600.0)
     return counted
 
 

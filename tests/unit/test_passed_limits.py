@@ -18,6 +18,7 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake import join, selftest
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import ReconnectingClient
+from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
@@ -186,7 +187,15 @@ def hanging_renewer(**fault):
     gate, faults, before = Gate(), Faults("test"), set(threading.enumerate())
     store = FaultyStore(MemoryStore(), faults=[Fault(operation="exists", call=1, gate=gate, **fault)])
     renewer = LeaseRenewer(
-        store, KEYS, shards=1, max_blocks=8, object_bytes=1, give_way=lambda: None, faults=faults, clock=lambda: 0.0
+        store,
+        KEYS,
+        shards=1,
+        max_blocks=8,
+        object_bytes=1,
+        give_way=lambda: None,
+        faults=faults,
+        meter=Meter(),
+        clock=lambda: 0.0,
     )
     keep(renewer, 0)
     try:

@@ -100,10 +100,7 @@ WRITE_BACK = _metric(
     "result",
 )
 LEASE_CALLS = _metric(
-    Type.COUNTER,
-    "lease_calls_total",
-    "Calls to the master that protect the first blocks of long prompts from eviction",
-    "rank",
+    Type.COUNTER, "lease_calls_total", "Calls to the master that protect kept prefixes from eviction", "rank"
 )
 LOOKUPS = _metric(
     Type.COUNTER, "lookups_total", "Lookups by result. Any result other than answered counts as a miss", "result"

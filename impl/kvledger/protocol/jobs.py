@@ -103,8 +103,6 @@ class Job(Struct, frozen=True, gc=False):
     """Of `from_disk`, the positions that no save will bring into the store's memory. The ranks put what they read of them."""
     partial: tuple[int, ...] = ()
     """Stores: the positions of attention blocks that are only partly filled. Their unused slots can hold any bits."""
-    leases: bool = False
-    """Stores: the ranks lease what they put, so that the prompt's later blocks cannot evict it. A hint."""
     is_write_back: bool = False
     """Stores: the pins keep free blocks from vLLM, so a rank gives up soon if its staging memory is full."""
 

@@ -15,7 +15,7 @@ from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.meter import Meter
-from kvledger.observe.store_size import USABLE, capacities, say_store_size
+from kvledger.observe.store_size import capacities, say_store_size
 from kvledger.observe.store_watch import TierUsage, has_metrics, space_of
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
@@ -65,7 +65,7 @@ def make_scheduler_side(
         if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
-    memory_bytes = say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
+    say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
@@ -99,13 +99,11 @@ def make_scheduler_side(
             if_failed.callback(lookups.close, settings.shutdown_timeout_s)
     # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
     budget = pin_budget(settings, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
-    has_disk = settings.has_disks or any(watched.tier.is_writable for watched in tiers)
     store = Store(
         tiers=tiers,
         read_space=partial(space_of, settings, attachment),
         tells_of_space=has_metrics(settings, attachment) and not settings.has_disks,  # the SSD tier takes the rest
         prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
-        ordered_blocks=0 if has_disk else ordered_blocks(plan, memory_bytes),
     )
     build = SchedulerSide if side_class is SchedulerSide else partial(build_subclass, side_class, vllm_config)
     return build(
@@ -122,15 +120,6 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
-
-
-def ordered_blocks(plan: GroupPlan, memory_bytes: float) -> int:
-    """A store of unknown size is taken to be small, because too many leases would shut saves out."""
-    if (
-        plan.slides or not plan.stored_bytes
-    ):  # a hit needs the state at its end, so a prompt's beginning alone is useless
-        return 0
-    return int(USABLE * memory_bytes / plan.stored_bytes) or plan.num_blocks // 4
 
 
 def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:

@@ -22,7 +22,6 @@ from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.no_local_cache import reachable
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_state import Admission
-from kvledger.scheduler.store_order import StoreOrder
 from kvledger.scheduler.write_back import WriteBack
 
 if TYPE_CHECKING:
@@ -44,7 +43,6 @@ class Saves:
         *,
         prompts: bool,
         write_back: WriteBack | None,
-        store_order: StoreOrder | None,
     ) -> None:
         self.plan = context.plan
         self.ledger = context.ledger
@@ -67,7 +65,6 @@ class Saves:
         self._write_back = write_back
         self._deferring: dict[Admission, None] = {}
         """The admissions whose saves are left to write-back."""
-        self._store_order = store_order
         self._placement_hints = PlacementHints(self.plan)
         self._windows = AnswerWindows(self.plan, self.blocks)
         self._keeps_windows = self.decoded and self.saves_ends and bool(self._windows.groups)
@@ -91,8 +88,6 @@ class Saves:
     def end(self, admission: Admission) -> None:
         self.pending.pop(admission, None)
         self._deferring.pop(admission, None)
-        if self._store_order is not None:
-            self._store_order.ended(admission)
         self._with_cached_states.pop(admission, None)
         self._windows.release(admission)
 
@@ -226,7 +221,6 @@ class Saves:
             self._defer(self._write_back, admission, read, limit)
             return None
         emission = self.ledger.offer(request_id, storable, limit, read, now=now)
-        leases = self._store_order is not None and self._store_order.follow(admission, emission, limit)
         self.observer.emit_store(request, storable, emission)
         if self._keeps_windows:
             self._windows.follow(admission, min(most, request.num_computed_tokens + num_scheduled))
@@ -243,7 +237,7 @@ class Saves:
                 admission.home = self._choose_home(request, emission.indices[0], limit)
         if self._write_back is not None:
             self._write_back.deferred.drop(emission.job.block_ids)
-        return self._with_hints(admission, replace(emission.job, leases=True) if leases else emission.job)
+        return self._with_hints(admission, emission.job)
 
     def _defer(self, write_back: WriteBack, admission: Admission, read: ReadBlocks, limit: int) -> None:
         """Leave to write-back exactly the blocks that this step could have saved."""
@@ -349,8 +343,6 @@ class Saves:
         self.confirmed.marks.settled(job)
         if self._write_back is not None:
             self._write_back.settled(settled)
-        if self._store_order is not None:
-            self._store_order.settled(job)
         if settled.bad and settled.current and (admission := self.admissions.get(settled.request_id)):
             self.pending[admission] = None
         first = self._after_nan.pop(job.job_id, None)

@@ -47,7 +47,6 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.saves import Handed, Saves
-from kvledger.scheduler.store_order import StoreOrder
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
 from kvledger.scheduler.write_back import WriteBack
@@ -144,16 +143,12 @@ class SchedulerSide(OldSchedulerCalls):
         self._write_back: WriteBack | None = None
         if context.writes_back:
             self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
-        self.store_order: StoreOrder | None = None
-        if store and store.ordered_blocks and lookups is not None:
-            self.store_order = StoreOrder(context, lookups, store.ordered_blocks)
         self._saves = Saves(
             context,
             self._admissions,
             self._upkeep.retention.soft_pin,
             prompts=not decoded_only,
             write_back=self._write_back,
-            store_order=self.store_order,
         )
         events = Events(
             pool=self.confirmed if plan.groups else None,
@@ -682,8 +677,6 @@ class SchedulerSide(OldSchedulerCalls):
         """End the lookup thread and its client, within a time limit."""
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._upkeep.close()
-        if self.store_order is not None:
-            self.store_order.close(deadline - real_time())
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

@@ -42,8 +42,6 @@ class Store(NamedTuple):
     tells_of_space: bool = False
     """Whether that answer shows when the store begins to lose objects."""
     prefetch_blocks: int = 0
-    ordered_blocks: int = 0
-    """For `StoreOrder`: the size of the memory, or 0 if the order of its evictions costs no hits."""
 
 
 class Upkeep:

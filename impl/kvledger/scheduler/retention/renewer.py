@@ -16,6 +16,8 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.selftest import MARK
+from kvledger.observe import metrics
+from kvledger.observe.meter import Meter
 from kvledger.scheduler.retention.holds import Hold, Holds
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.times import RENEW_S, STARVED_S
@@ -35,10 +37,12 @@ class LeaseRenewer:
         object_bytes: int,
         give_way: Callable[[], None],
         faults: Faults,
+        meter: Meter,
         clock: Callable[[], float],
     ) -> None:
         self._client = client
         self._faults = faults
+        self._meter = meter
         self._clock = clock
         self._holds = Holds(max_blocks, give_way)
         self._leases_of = partial(Leases, self._exists, keys, shards)
@@ -142,6 +146,7 @@ class LeaseRenewer:
             return set(self._holds.blocks)
 
     def _exists(self, keys: list[str]) -> list[int]:
+        self._meter.add(metrics.LEASE_CALLS, 1, metrics.SCHEDULER)
         answers = self._client.exists(keys)
         if min(answers) < 0:  # a dead master would hold each further call for seconds
             raise StoreError("exists", min(answers), "the store may evict kept blocks; check its master")

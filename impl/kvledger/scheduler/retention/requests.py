@@ -60,6 +60,7 @@ class Retention:
                 object_bytes=self.plan.shard_bytes,
                 give_way=self._give_way,
                 faults=self.faults,
+                meter=context.meter,
                 clock=self.clock,
             )
 

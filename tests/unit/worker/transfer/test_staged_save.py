@@ -78,15 +78,6 @@ def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are
     assert (rank.calls(), rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
 
 
-def test_a_job_with_leases_asks_again_for_what_it_has_stored():
-    """To the master, that question is a lease."""
-    rank = Storer()
-    rank.store.answers["put", 2] = FULL
-    rank.gather(leases=True)
-    rank.send()
-    assert rank.calls() == [("exists", [5, 2, 7]), ("put", [5, 2, 7]), ("exists", [5, 7])]
-
-
 def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
     rank = Storer()
     rank.gather()

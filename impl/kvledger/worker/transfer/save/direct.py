@@ -31,5 +31,3 @@ class DirectSave(Transfer):
         codes = self.context.store.calls.put(keys, pointers, sizes, motions, keep=run.job.keep, owners=owners)
         for position, code in zip(batch, codes, strict=True):
             run.note(position, classify_put(code), code)
-        if run.job.leases:
-            self.context.store.calls.lease([key for key, code in zip(keys, codes, strict=True) if code == 0])

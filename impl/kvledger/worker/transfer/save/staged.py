@@ -310,8 +310,6 @@ class StagedSave:
                 batch.note(row, result)
         for batch, rows in stored.items():
             batch.prove(rows)
-        to_lease = [batch.keys[row] for batch, rows in stored.items() if batch.job.leases for row in rows]
-        self.context.store.calls.lease(to_lease)
         return codes
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:

@@ -2,7 +2,6 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -132,13 +131,6 @@ class StoreCalls:
         if self.meter.on:
             self._count_saved(keys, sizes, codes)
         return codes
-
-    def lease(self, keys: list[str]) -> None:
-        """For `Job.leases`. A failure is counted, and leaves the objects stored."""
-        if keys:
-            self.meter.add(metrics.LEASE_CALLS, 1, str(self.objects.rank))
-            with suppress(StoreCallError):
-                self.call("exists", (0, 1), lambda: self.client.exists(keys))
 
     def _count_saved(self, keys: list[str], sizes: Sequence[list[int]], codes: list[int]) -> None:
         saved, state_groups = defaultdict[str, int](int), self.objects.state_groups
