@@ -486,8 +486,7 @@ class SchedulerSide(OldSchedulerCalls):
             self.blocks.release(released)
             if self._write_back is not None:
                 self._write_back.released(released)
-            for admission, blocks in self._saves.order.released(released).items():
-                self._hits.overtaking.keep_beginning(admission, blocks)
+            self._saves.order.released(released)
 
     def _reserve(self, word: Abandoned) -> None:
         """vLLM frees the request's blocks only after this hook (contract L-06), so nobody can get the targets in between."""
@@ -560,7 +559,6 @@ class SchedulerSide(OldSchedulerCalls):
         if admission is not None and admission.state is state:
             if (load := self._ledger.open_load(request.request_id)) is not None:
                 self._cancelled.append(load)
-            self._hits.overtaking.keep_beginning(admission, self._saves.order.beginning(admission))
             self._end_generation(admission, "finished")
         else:
             self.observer.end_request(request.request_id)

@@ -53,8 +53,6 @@ class Overtaking:
         self._token_s = token_s
         self._step = 0
         self._loading: dict[HitState, _Hit] = {}
-        self._beginnings: dict[object, tuple[Moment, int]] = {}
-        """By ended admission: since when its free blocks are kept, and how many."""
         # Of this step.
         self._first_steps: dict[HitState, _Hit] = {}
         self._behind_lookups: set[HitState] = set()
@@ -80,8 +78,6 @@ class Overtaking:
 
     def new_step(self) -> None:
         self._step += 1
-        if self._beginnings:
-            self._beginnings = {key: kept for key, kept in self._beginnings.items() if not self._is_over(kept[0])}
         self._first_steps.clear()
         self._behind_lookups.clear()
         self._behind_loads.clear()
@@ -120,13 +116,6 @@ class Overtaking:
         self._behind_loads[state] = blocks
         if self._held is None and not self._is_over(since):
             self._held = state
-
-    def keep_beginning(self, admission: object, blocks: int) -> None:
-        """These free blocks lie before the pinned blocks of an ended admission. vLLM shall evict the pinned blocks first."""
-        if self._limit_s and blocks:
-            self._beginnings[admission] = self._now(), blocks
-        else:
-            self._beginnings.pop(admission, None)
 
     # -- the requests behind them --------------------------------------------
 
@@ -185,10 +174,7 @@ class Overtaking:
         return tokens >= self._engine.facts.step_tokens or self._compute_s(tokens) >= LONG_PREFILL_S
 
     def _takes_kept_blocks(self, blocks: int) -> bool:
-        if not (self._behind_loads or self._beginnings):
-            return False
-        kept = sum(self._behind_loads.values()) + sum(count for _, count in self._beginnings.values())
-        return blocks + kept > self.room().blocks
+        return bool(self._behind_loads) and blocks + sum(self._behind_loads.values()) > self.room().blocks
 
     def _yields_to_hit(self, state: HitState, tokens_to_compute: int) -> bool:
         """A long prefill takes all tokens of each step, so a hit that has loaded meanwhile would wait for all of it."""

@@ -196,19 +196,6 @@ def test_only_a_few_tokens_pass_a_request_behind_a_load_until_the_limit():
     assert stops == [False] * 2 + [True] * 3 + [False] * 2
 
 
-@pytest.mark.parametrize(
-    "end",
-    [lambda queue: queue.keep_beginning("a", 0), lambda queue: [queue.step(0.125) for _ in range(4)]],
-    ids=["pins", "limit"],
-)
-def test_a_request_waits_for_pinned_blocks_instead_of_evicting_the_blocks_before_them(end):
-    queue = Queue()
-    queue.keep_beginning("a", 60)
-    assert [queue.holds_back(queue.later, 1, blocks) for blocks in (40, 41)] == [False, True]
-    end(queue)
-    assert not queue.holds_back(queue.later, 1, 100)
-
-
 def test_a_request_that_is_asked_twice_in_a_step_does_not_wait_for_itself():
     queue = Queue()
     queue.waits_for_lookup(queue.later, 0.0)
