@@ -22,10 +22,18 @@ def wanted_bytes(plan: GroupPlan) -> int:
     return GIB * math.ceil(ENOUGH * plan.num_blocks * plan.stored_bytes / USABLE / GIB)
 
 
-def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> None:
-    """`local_bytes` is the memory of the local store, if the engine uses that store. Waits at most a few seconds."""
+def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> float:
+    """Returns the bytes of the store's memory, or 0 if they are unknown. Waits at most a few seconds.
+
+    `local_bytes` is the memory of the local store, if the engine uses that store.
+    """
     tiers = {"memory": float(local_bytes)} if local_bytes else capacities(settings)
-    capacity, disk_bytes = tiers.get("memory", 0), disk_bytes or tiers.get("disk", 0)
+    capacity = tiers.get("memory", 0)
+    _say(settings, plan, local_bytes, capacity, disk_bytes or tiers.get("disk", 0))
+    return capacity
+
+
+def _say(settings: Settings, plan: GroupPlan, local_bytes: int | None, capacity: float, disk_bytes: float) -> None:
     has_disk = settings.has_disks or settings.disk_dir is not None
     block_bytes = plan.stored_bytes
     if not block_bytes or not plan.groups:

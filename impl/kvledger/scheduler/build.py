@@ -65,7 +65,7 @@ def make_scheduler_side(
         if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
-    say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
+    memory_bytes = say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
@@ -99,11 +99,15 @@ def make_scheduler_side(
             if_failed.callback(lookups.close, settings.shutdown_timeout_s)
     # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
     budget = pin_budget(settings, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
+    tells_of_space = has_metrics(settings, attachment) and not settings.has_disks  # the SSD tier takes the rest
+    has_writable_tier = any(watched.tier.is_writable for watched in tiers)
+    limits_saves = may_save and tells_of_space and not has_writable_tier and can_limit(vllm_config, settings, plan)
     store = Store(
         tiers=tiers,
         read_space=partial(space_of, settings, attachment),
-        tells_of_space=has_metrics(settings, attachment) and not settings.has_disks,  # the SSD tier takes the rest
+        tells_of_space=tells_of_space,
         prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
+        limiting_bytes=memory_bytes if limits_saves else 0,
     )
     build = SchedulerSide if side_class is SchedulerSide else partial(build_subclass, side_class, vllm_config)
     return build(
@@ -120,6 +124,15 @@ def make_scheduler_side(
         clock=clock,
         meter=meter,
     )
+
+
+def can_limit(vllm_config: "VllmConfig", settings: Settings, plan: GroupPlan) -> bool:
+    """Whether a prompt's beginning hits by itself, and the scheduler knows how large that beginning is in the store."""
+    if plan.slides or settings.compression != "off":
+        return False
+    # `stored_bytes` assumes that all groups and pipeline stages have objects of one size.
+    has_one_group = len(plan.groups) == 1 and not plan.other_groups
+    return has_one_group and vllm_config.parallel_config.pipeline_parallel_size == 1 and plan.stored_bytes > 0
 
 
 def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:

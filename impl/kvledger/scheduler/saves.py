@@ -22,6 +22,7 @@ from kvledger.scheduler.eviction_order import EvictionOrder
 from kvledger.scheduler.no_local_cache import reachable
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_state import Admission
+from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.write_back import WriteBack
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class Saves:
         context: Context,
         admissions: Admissions,
         soft_pin: Callable[[Job], bool],
+        limit: SaveLimit,
         *,
         prompts: bool,
         write_back: WriteBack | None,
@@ -57,6 +59,7 @@ class Saves:
         self.admissions = admissions
         self.soft_pin = soft_pin
         self.prompts = prompts
+        self._limit = limit
         self.pending: dict[Admission, float | None] = {}
         """Requests that may have blocks left to store, in the order of admission.
 
@@ -99,6 +102,9 @@ class Saves:
     def finished(self, admission: Admission, now: float) -> list[Job]:
         """The last saves of a request. Other requests may hit the blocks that it leaves in vLLM's cache, and store them."""
         admission.note_finish()
+        computed = admission.request.num_computed_tokens
+        if computed > self._limit.tokens:
+            self._limit.count_skipped(min(computed, self._wanted_tokens(admission.request)))
         gives_names = self.plan.mixes_drafts and self.confirmed.may_save(admission.request)
         if gives_names and (names := self.names.of(admission.request)) is not None:
             frontier, _ = self.ledger.progress(admission.request_id)
@@ -184,6 +190,9 @@ class Saves:
 
     def most_tokens(self, request: "Request") -> int:
         """How many of the request's tokens this engine may store."""
+        return min(self._wanted_tokens(request), self._limit.tokens)
+
+    def _wanted_tokens(self, request: "Request") -> int:
         tokens: int = request.num_prompt_tokens + (request.max_tokens if self.decoded else 0)
         return min(tokens, self.options.of(request).most_stored)
 

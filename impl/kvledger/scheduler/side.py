@@ -46,6 +46,7 @@ from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_state import Admission, RequestState
+from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
@@ -143,10 +144,14 @@ class SchedulerSide(OldSchedulerCalls):
         self._write_back: WriteBack | None = None
         if context.writes_back:
             self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
+        store = store or Store()
+        # Write-back saves a prompt's end first, and vLLM's cache still has the beginning.
+        self.save_limit = SaveLimit(context, 0 if context.writes_back else store.limiting_bytes, store.read_space)
         self._saves = Saves(
             context,
             self._admissions,
             self._upkeep.retention.soft_pin,
+            self.save_limit,
             prompts=not decoded_only,
             write_back=self._write_back,
         )
@@ -179,6 +184,7 @@ class SchedulerSide(OldSchedulerCalls):
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
         state = self._state(request)
         self._weights.arrived(request)
+        self.save_limit.arrived(request)
         if unsure := self._upkeep.arrived(state):
             self._forget(unsure, self._clock(), ())  # a save checks these blocks, and stores what was evicted
         if Kind.LOAD not in self._never:
@@ -675,6 +681,7 @@ class SchedulerSide(OldSchedulerCalls):
         """End the lookup thread and its client, within a time limit."""
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._upkeep.close()
+        self.save_limit.close()
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)
             self._lookups = None

@@ -42,6 +42,8 @@ class Store(NamedTuple):
     tells_of_space: bool = False
     """Whether that answer shows when the store begins to lose objects."""
     prefetch_blocks: int = 0
+    limiting_bytes: float = 0
+    """For `SaveLimit`: the size of the memory at the engine's start, or 0 if no save shall be limited."""
 
 
 class Upkeep:

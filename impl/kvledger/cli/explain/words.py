@@ -90,7 +90,8 @@ _WORDS = {
     (Cause.NEVER_STORED, "forbidden"): Words(
         "never stored: saves not allowed",
         "repeats prompts that an engine was not allowed to save",
-        "Check the engines' kv_role, the errors in their logs, and the request options store and max_store_tokens.",
+        "Check the engines' kv_role, the errors in their logs, the request options store and max_store_tokens, "
+        "and whether these prompts are larger than the store.",
     ),
     (Cause.OTHER_KEYS, "weights"): Words(
         "different weights",
