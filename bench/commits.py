@@ -27,6 +27,7 @@ def unpack(commit: str, folder: Path) -> None:
 
 
 def variables(folder: Path = ROOT) -> dict[str, str]:
-    """The environment of a child that runs the kvledger in `folder`."""
-    paths = dict.fromkeys([folder / "impl", folder, ROOT, ROOT / "conformance"])
+    """The environment of a child that runs the kvledger in `folder`. `--mooncake` selects its release by `PYTHONPATH`."""
+    inherited = [Path(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    paths = dict.fromkeys([folder / "impl", folder, ROOT, ROOT / "conformance", *inherited])
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}

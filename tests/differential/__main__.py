@@ -72,11 +72,11 @@ def report(seed, comparisons, counts, *, shows):
         counts["blocks written back to a cold store, and loaded"] += comparison.ours.loaded_back
         losses = comparison.losses()
         for loss in losses:
-            kind = "loss with both connectors" if loss.is_inherent else "FINDING"
+            kind = "loss with both connectors" if loss.is_inherent else "known loss" if loss.known else "FINDING"
             counts[f"{kind}, {loss.rule}"] += 1
-            if shows or not loss.is_inherent:
+            if shows or loss.is_finding:
                 print(f"  {kind}, {loss.rule}: {loss.details} (workload {number}, {comparison.workload.store} store)")
-        if not all(loss.is_inherent for loss in losses):
+        if any(loss.is_finding for loss in losses):
             if shows:
                 show(comparison)
             else:

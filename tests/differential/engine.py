@@ -35,6 +35,9 @@ class Served:
     """When vLLM gave it blocks, since the workload's start. A hit then begins to load."""
     first_token_s: float | None = None
     """Since its arrival."""
+    ended_s: float | None = None
+    released_s: float | None = None
+    """When the last whole block of its prompt became free. A save may pin that block beyond `ended_s`."""
     own_hit: int = 0
     store_hit: int = 0
     saved: int = 0
@@ -46,8 +49,10 @@ class Outcome:
     requests: list[Served]
     end_s: float = 0.0
     idle_s: float = 0.0
-    """How long the GPU has computed nothing, although a request was open."""
+    """How long the GPU has computed nothing, although a request was open. Like `end_s`, this ends at the call."""
     preemptions: int = 0
+    preempted_beside_pins: bool = False
+    """Whether kvledger had pinned any block when vLLM preempted a request."""
     call_succeeded: bool | None = None
     written_back: int = 0
     """The blocks that kvledger has begun to save from vLLM's free queue."""
@@ -178,6 +183,10 @@ class _Play:
         self._outcome = Outcome([Served() for _ in prompts])
         self._coming = deque(zip(workload.asks, prompts, self._outcome.requests, strict=True))
         self._open = {}
+        self._blocks = {}
+        """By request: vLLM's own list of its blocks of full attention."""
+        self._unreleased = []
+        self._has_pins = False
         self._places = itertools.count()
         self._written_back = set()
         engine.on_step = self._scheduled
@@ -193,6 +202,7 @@ class _Play:
             self._send()
             self._engine.step()
             self._receive()
+            self._note_pins()
             self._make_call()
             if not (self._coming or self._open):
                 return self._outcome
@@ -213,11 +223,13 @@ class _Play:
             self._note_time(step.begins_at - self._began_s, step.ends_at - self._began_s)
         if self._outcome.call_succeeded is None:
             self._outcome.preemptions += len(output.preempted_req_ids or ())
+            self._outcome.preempted_beside_pins |= bool(output.preempted_req_ids) and self._has_pins
         for request, _, served in self._open.values():
             if served.admitted_s is None and request.status != RequestStatus.WAITING:
                 served.admitted_s = self._now_s
         for new in output.scheduled_new_reqs:
             request, _, served = self._open[new.req_id]
+            self._blocks[new.req_id] = self._engine.scheduler.kv_cache_manager.get_blocks(new.req_id).blocks[0]
             if served.place is None:
                 served.place = next(self._places)
                 served.own_hit = request.prefill_stats.num_local_cached_tokens
@@ -228,7 +240,8 @@ class _Play:
     def _note_time(self, begins_s, ends_s):
         steps = self._outcome.steps
         has_work_since_s = min(ask.at_s for _, ask, _ in self._open.values())
-        self._outcome.idle_s += begins_s - max(has_work_since_s, steps[-1][1] if steps else 0.0)
+        if self._outcome.call_succeeded is None:  # a reset may wait for saves
+            self._outcome.idle_s += begins_s - max(has_work_since_s, steps[-1][1] if steps else 0.0)
         steps.append((begins_s, ends_s))
 
     def _count_write_backs(self, jobs):
@@ -247,8 +260,25 @@ class _Play:
                 self._engine.abort(request)
             if request.is_finished():
                 del self._open[request.request_id]
+                self._note_end(request, served)
                 if ask.patience_s is None and self._outcome.call_succeeded is None:
                     self._outcome.end_s = self._now_s
+
+    def _note_end(self, request, served):
+        served.ended_s = served.released_s = self._now_s
+        whole_blocks = request.num_prompt_tokens // self._engine.shape.block_size
+        if blocks := self._blocks.pop(request.request_id, [])[:whole_blocks]:
+            self._unreleased.append((served, blocks[-1], blocks[-1].block_hash))
+
+    def _note_pins(self):
+        for served, _, _ in self._unreleased:
+            served.released_s = self._now_s
+        self._unreleased = [
+            (served, block, block_hash)
+            for served, block, block_hash in self._unreleased
+            if block.ref_cnt and block.block_hash == block_hash
+        ]
+        self._has_pins = self._engine.side == KVLEDGER and self._engine.connector.snapshot()["blocks_pinned"] > 0
 
     def _make_call(self):
         if self._coming or self._outcome.call_succeeded is not None:

@@ -11,6 +11,9 @@ HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
 TIME_SHARE, IDLE_SHARE = 0.02, 0.01
 HANDICAPS = (0.98, 0.96, 0.94, 0.92, 0.9)
 """After a loss, the engine without a connector plays again with these shares of its speed, and of its cache."""
+SWAP, CROWDED = "two requests swap places in the order of eviction", "hits fill the cache to its last block"
+"""The known losses. Each has a strict expected failure in `test_differential.py`."""
+MOST_EXTRA_PREEMPTIONS = 2
 
 
 class Loss(NamedTuple):
@@ -18,6 +21,12 @@ class Loss(NamedTuple):
     details: str
     is_inherent: bool = False
     """Whether the in-tree connector loses as much. Such a loss is counted, but is no finding."""
+    known: str = ""
+    """The known loss that explains it. Such a loss is no finding either."""
+
+    @property
+    def is_finding(self):
+        return not (self.is_inherent or self.known)
 
 
 @dataclass
@@ -39,7 +48,7 @@ class Comparison:
         found = [*self._first_tokens(), *self._call()]
         if self.workload.store == FORGETFUL:
             found += self._order()
-            found += self._against_plain("own cache", self._own_misses, self._blocks_slack)
+            found += self._own_cache()
         elif self.workload.store == COLD and self.setup.writes_back:
             found += self._against_plain("hit tokens", self._misses, self._hits_slack)
         else:
@@ -48,7 +57,7 @@ class Comparison:
                 found += self._against("in-tree", self.in_tree, "saved tokens", self._unsaved, 0)
         if self.workload.store == WARM or self.setup.writes_back:
             found += self._against_plain("end", lambda outcome: outcome.end_s, self._end_slack)
-            found += self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
+            found += self._preemptions()
         if not any(served.store_hit for served in self.ours.requests):
             found += self._against_plain("idle GPU", lambda outcome: outcome.idle_s, self._idle_slack)
         return found + (self._against_earlier() if self.earlier else [])
@@ -128,6 +137,35 @@ class Comparison:
     def _against(self, name, other, rule, measure, slack):
         ours, theirs = measure(self.ours), measure(other)
         return [Loss(rule, f"{ours - theirs:g} worse than {name}")] if ours > theirs + slack else []
+
+    def _own_cache(self):
+        losses = self._against_plain("own cache", self._own_misses, self._blocks_slack)
+        slack = self._blocks_slack + sum(map(self._lost_by_swap, self._patient))
+        is_known = not self._against_plain("own cache", self._own_misses, slack)
+        return [loss._replace(known=SWAP * is_known) for loss in losses]
+
+    def _lost_by_swap(self, number):
+        """The request's lost tokens, as far as other prompts have outlived its document because they were pinned."""
+        ask, served = self.workload.asks[number], self.ours.requests[number]
+        requests = list(zip(self.workload.asks, self.ours.requests, strict=True))
+        ends_s = [
+            one.ended_s
+            for other, one in requests
+            if other.document == ask.document and one.ended_s <= served.admitted_s
+        ]
+        outlived = sum(
+            other.tokens
+            for other, one in requests
+            if ends_s and other.document != ask.document and one.ended_s <= max(ends_s) < one.released_s
+        )
+        return max(0, min(outlived, self.plain[0].requests[number].own_hit - served.own_hit))
+
+    def _preemptions(self):
+        losses = self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)
+        extra = self.ours.preemptions - max(outcome.preemptions for outcome in self.plain)
+        has_hits = any(served.store_hit for served in self.ours.requests)
+        is_known = has_hits and extra <= MOST_EXTRA_PREEMPTIONS and not self.ours.preempted_beside_pins
+        return [loss._replace(known=CROWDED * is_known) for loss in losses]
 
     def _first_tokens(self):
         losses = []

@@ -1,27 +1,35 @@
 """Plays fixed seeds. `./dev compare` searches new seeds for longer."""
 
 import copy
-import subprocess
-import sys
+from dataclasses import replace
 from unittest import mock
 
 import pytest
 
-from bench import commits
+from bench.harness import IN_TREE, KVLEDGER
+from bench.simulated.link import STAGING_TOKENS
 from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.differential import search
+from tests.differential.earlier import findings_with
 from tests.differential.engine import running_store
-from tests.differential.workloads import COLD, FORGETFUL, WARM, Ask, Setup, Workload
-from tests.support.programs import missing
+from tests.differential.rules import CROWDED, SWAP
+from tests.differential.workloads import COLD, FORGETFUL, INSTANT, USUAL, WARM, Ask, Setup, Workload
 from tests.support.releases import since
 
 # The in-tree connector's threads end by SystemExit.
 pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
-RELEASE_0_7 = "1175ceb7"
-FAULTS_OF_0_7 = {11: ("own cache", "call"), 12: ("saved tokens", "hit tokens"), 14: ("first token",)}
-"""By seed: the rules that 0.7.0 breaks."""
-SEEDS = (*FAULTS_OF_0_7, 6, 9, 16, 821103751)
+RELEASE_0_7, RELEASE_0_8 = "1175ceb7", "2cf16f75"
+FAULTS = {
+    11: (RELEASE_0_7, {"own cache", "call"}),
+    12: (RELEASE_0_7, {"saved tokens", "hit tokens"}),
+    14: (RELEASE_0_7, {"first token"}),
+    21: (RELEASE_0_8, {"idle GPU"}),
+}
+"""By seed: a release, and the rules that it breaks."""
+SEEDS = (*FAULTS, 6, 9, 16, 821103751)
 """The further seeds have a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
+KNOWN_LOSSES = {SWAP: (777335817, 1), CROWDED: (879941012, 5)}
+"""The seed and the workload that show each loss, if copies take no time."""
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +41,9 @@ def store():
 @pytest.mark.parametrize("seed", SEEDS)
 def test_kvledger_does_no_worse(store, seed):
     losses = [loss for comparison in search.compare(*search.draw(seed), store) for loss in comparison.losses()]
-    assert [loss for loss in losses if not loss.is_inherent] == [], f"./dev compare --seed {seed} --count 1 --show"
+    assert [loss for loss in losses if loss.is_finding] == [], (
+        f"./dev compare --seed {seed} --count 1 --show --no-fleets"
+    )
 
 
 def test_short_prompts_overtake_a_load_with_both_connectors(store):
@@ -45,17 +55,69 @@ def test_short_prompts_overtake_a_load_with_both_connectors(store):
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("seed", FAULTS_OF_0_7)
+@pytest.mark.parametrize("seed", FAULTS)
 def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
-    if not commits.exists(RELEASE_0_7):
-        missing(f"this checkout does not have commit {RELEASE_0_7}")
-    commits.unpack(RELEASE_0_7, tmp_path)
-    command = [sys.executable, "-m", __package__, f"--seed={seed}", "--count=1"]
-    done = subprocess.run(
-        command, env=commits.variables(tmp_path), capture_output=True, text=True, timeout=900, check=False
-    )
-    assert [rule for rule in FAULTS_OF_0_7[seed] if f"FINDING, {rule}:" not in done.stdout] == [], done.stderr[-2000:]
-    assert done.returncode == 1
+    release, rules = FAULTS[seed]
+    assert findings_with(release, tmp_path, f"--seed={seed}", "--no-fleets") >= rules
+
+
+@pytest.fixture(scope="module")
+def known(store):
+    """A comparison for each known loss."""
+    comparisons = {}
+    for name, (seed, number) in KNOWN_LOSSES.items():
+        setup, workloads = search.draw(seed)
+        (comparisons[name],) = search.compare(replace(setup, copies=INSTANT), [workloads[number]], store)
+    return comparisons
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known loss; once it is gone, delete its rule")
+@pytest.mark.parametrize("name", KNOWN_LOSSES)
+def test_a_known_loss_is_gone(known, name):
+    assert known[name].losses() == []
+
+
+@pytest.mark.parametrize("name", KNOWN_LOSSES)
+def test_a_known_loss_is_no_finding(known, name):
+    assert [loss.known for loss in known[name].losses()] == [name]
+
+
+def release_at_once(outcome):
+    for served in outcome.requests:
+        served.released_s = served.ended_s
+
+
+def preempt_more(outcome):
+    outcome.preemptions += 2
+
+
+def preempt_beside_pins(outcome):
+    outcome.preempted_beside_pins = True
+
+
+@pytest.mark.parametrize(
+    ("name", "change"), [(SWAP, release_at_once), (CROWDED, preempt_more), (CROWDED, preempt_beside_pins)]
+)
+def test_the_same_loss_with_another_cause_or_size_is_a_finding(known, name, change):
+    comparison = copy.deepcopy(known[name])
+    change(comparison.ours)
+    assert [loss.is_finding for loss in comparison.losses()] == [True]
+
+
+@pytest.mark.parametrize("side", [IN_TREE, KVLEDGER])
+def test_a_hit_waits_for_the_simulated_time_of_its_load(store, side):
+    workload = Workload((Ask(0.0, 1, 16_384, 8, 1),), WARM)
+    instant, timed = (search.outcomes(side, Setup(copies=one), [workload], store)[0] for one in (INSTANT, USUAL))
+    waited_s = timed.requests[0].first_token_s - instant.requests[0].first_token_s
+    assert waited_s == pytest.approx(16_384 * USUAL.load_s, abs=0.01)
+
+
+@pytest.mark.parametrize(("side", "pinned_tokens"), [(IN_TREE, 8192), (KVLEDGER, 8192 - STAGING_TOKENS)])
+def test_a_save_pins_its_blocks_for_the_simulated_time_of_its_copy(store, side, pinned_tokens):
+    workload = Workload((Ask(0.0, 1, 8192, 0, 1), Ask(0.0, 2, 0, 8, 100)))
+    (outcome,) = search.outcomes(side, Setup(copies=USUAL), [workload], store)
+    saved = outcome.requests[0]
+    assert saved.released_s - saved.ended_s == pytest.approx(pinned_tokens * USUAL.save_s, abs=0.05)
 
 
 @pytest.mark.parametrize(("kind", "broken"), [(FORGETFUL, []), (COLD, ["hit tokens"])])
@@ -88,7 +150,7 @@ def test_requests_that_swap_places_in_the_order_of_eviction_hit_as_much_together
 def test_write_back_does_no_worse(store, seed):
     """Both seeds have aborts, resets and late reports."""
     comparisons = search.compare(*search.draw(seed, writes_back=True), store)
-    findings = [loss for comparison in comparisons for loss in comparison.losses() if not loss.is_inherent]
+    findings = [loss for comparison in comparisons for loss in comparison.losses() if loss.is_finding]
     assert findings == [], f"./dev compare --seed {seed} --count 1 --show --write-back"
     assert sum(comparison.ours.loaded_back for comparison in comparisons) > 0
 

@@ -67,16 +67,13 @@ def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(mo
 @pytest.mark.parametrize(("pause_s", "leased"), [(0, 800), (60, 0)])
 @pytest.mark.parametrize("side", SIDES)
 def test_a_lease_ends_in_the_time_of_the_trace(side, pause_s, leased):
-    """A hit leases a prompt, and new prompts then overflow the store. The last of them is saved in spite of the evictions.
-
-    The new prompts are too short for kvledger to lease them, which `test_store_order.py` tests.
-    """
-    first, new = range(800), [range(start, start + 50) for start in range(1000, 3500, 50)]
+    """A hit leases a prompt, and new prompts then overflow the store. The last of them is saved in spite of the evictions."""
+    first, *new = range(800), range(1000, 1700), range(2000, 2700), range(3000, 3700)
     arrivals = [Arrival(0, first, 0), Arrival(2, first, 0)]
-    arrivals += [Arrival(3 + pause_s + turn / 20, blocks, 0) for turn, blocks in enumerate([*new, first, new[-1]])]
+    arrivals += [Arrival(3 + pause_s + turn, blocks, 0) for turn, blocks in enumerate([*new, first, new[-1]])]
     case = fleet.Case(side=side, model="llama", blocks=2200, engines=2)
-    tally = fleet.replay(case, arrivals, "01" + "0" * len(new) + "01")
-    assert (tally.hits, tally.failed_blocks) == (800 + leased + 50, 0)
+    tally = fleet.replay(case, arrivals, "0100001")
+    assert (tally.hits, tally.failed_blocks) == (800 + leased + 700, 0)
 
 
 def test_the_in_tree_connector_starts_on_the_smallest_store():

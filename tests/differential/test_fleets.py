@@ -1,0 +1,45 @@
+"""Plays a fixed fleet, on each supported release of Mooncake. `./dev compare --fleets` searches new seeds for longer."""
+
+import shutil
+
+import pytest
+
+from tests.differential import fleets
+from tests.differential.earlier import findings_with
+from tests.support.programs import missing
+from tests.support.releases import since
+
+# The in-tree connector's threads end by SystemExit.
+pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
+RELEASE_0_8, SEED = "2cf16f75", 2
+"""That release leased long prompts. With this seed, four engines then keep each other's prompts out of the store."""
+
+
+@pytest.fixture(autouse=True)
+def _gcc():
+    if shutil.which("gcc") is None:
+        missing("the master's simulated clock needs gcc")
+
+
+def test_a_fleet_hits_as_much_as_with_the_in_tree_connector():
+    rates = list(fleets.compare(*fleets.draw(SEED)))
+    assert [str(one) for one in rates if one.is_loss] == [], f"./dev compare --seed {SEED} --count 1 --fleets"
+    assert all(min(one.in_tree) > 0 for one in rates)
+
+
+@pytest.mark.deep
+def test_the_leases_of_an_earlier_release_are_found(tmp_path):
+    assert findings_with(RELEASE_0_8, tmp_path, f"--seed={SEED}", "--fleets") == {"fleet"}
+
+
+@pytest.mark.parametrize(
+    ("ours", "in_tree", "is_loss"),
+    [
+        ([48.1], [50.0], False),
+        ([47.9], [50.0], True),
+        ([45, 47, 60], [48, 55, 55], False),
+        ([45, 45, 60], [48, 55, 55], True),
+    ],
+)
+def test_a_loss_is_a_median_of_two_points_below_the_worst_play_of_the_in_tree_connector(ours, in_tree, is_loss):
+    assert fleets.HitRates(ours, in_tree).is_loss is is_loss
