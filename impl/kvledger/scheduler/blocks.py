@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -111,7 +112,7 @@ class Blocks:
             return
         touch, by_id = self.pool.touch, self.pool.blocks
         for job in jobs:
-            blocks = [by_id[b] for b in job.block_ids]
+            blocks = list(map(by_id.__getitem__, job.block_ids))
             touch(blocks)
             if whole:
                 self._hashes[job.job_id] = blocks, self._contents(blocks)
@@ -123,7 +124,7 @@ class Blocks:
     def _contents(self, blocks: Sequence[Any]) -> list[object]:
         """For each block, a value that changes when vLLM gives the block away."""
         if self.get_hashes:
-            return [block.block_hash for block in blocks]
+            return list(map(attrgetter("block_hash"), blocks))
         return [self._allocations[block.block_id] for block in blocks]
 
     def hold(self, block_ids: Collection[int]) -> None:
@@ -154,4 +155,4 @@ class Blocks:
         self._hashes.clear()
 
     def release(self, released: Sequence[Released]) -> None:
-        self.give_back([block_id for one in released for block_id in one.block_ids])
+        self.give_back(list(chain.from_iterable(one.block_ids for one in released)))

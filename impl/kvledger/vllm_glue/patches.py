@@ -6,6 +6,7 @@ start, and `tests/integration/test_engine_events.py` checks their meaning.
 
 import weakref
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from kvledger.vllm_glue.free_queue import FreeQueue
@@ -68,6 +69,10 @@ def without_owner(owner: Any, method: str) -> Callable[..., Any]:
     return lambda *args, **kwargs: getattr(owner_class, method)(weak_owner(), *args, **kwargs)
 
 
+def _ids(blocks: Sequence[Any]) -> list[int]:
+    return list(map(attrgetter("block_id"), blocks))
+
+
 def watch_pool(pool: "BlockPool", watchers: list[PoolWatcher]) -> None:  # noqa: C901 - four plain wrappers
     """No schedule shows the blocks of a step that vLLM took back (contract G34)."""
     get_new_blocks = pool.get_new_blocks
@@ -78,7 +83,7 @@ def watch_pool(pool: "BlockPool", watchers: list[PoolWatcher]) -> None:  # noqa:
     def allocate(*args: Any, **kwargs: Any) -> Any:
         blocks = get_new_blocks(*args, **kwargs)
         for watcher in watchers:
-            watcher.allocated([block.block_id for block in blocks])
+            watcher.allocated(_ids(blocks))
         return blocks
 
     def cache_full(
@@ -90,7 +95,7 @@ def watch_pool(pool: "BlockPool", watchers: list[PoolWatcher]) -> None:  # noqa:
         *rest: Any,
         **more: Any,
     ) -> Any:
-        if block_ids := [block.block_id for block in blocks[num_cached_blocks:num_full_blocks]]:
+        if block_ids := _ids(blocks[num_cached_blocks:num_full_blocks]):
             for watcher in watchers:
                 watcher.hashed(request, block_ids, num_full_blocks * block_size)
         return cache_full_blocks(request, blocks, num_cached_blocks, num_full_blocks, block_size, *rest, **more)
