@@ -1,8 +1,8 @@
-"""Linux system calls that Python does not offer in every build.
+"""Calls of Linux and of the C library that Python does not offer in every build.
 
 A build has only the calls and constants that its build host's headers had. conda-forge builds on an old system, so its Python
 lacks `os.memfd_create`, `os.pidfd_open` and the seals of `fcntl`. These functions therefore ask the C library on every Python.
-Each of them raises OSError if the kernel refuses.
+Each system call raises OSError if the kernel refuses.
 """
 
 import ctypes
@@ -44,6 +44,12 @@ def reset_memory_policy() -> None:
     if number is None:
         raise OSError(errno.ENOSYS, f"the number of set_mempolicy on {platform.machine()} is unknown")
     _syscall(number, _MPOL_DEFAULT, 0, 0)
+
+
+def trim_heap() -> None:
+    """Gives the heap's free memory back to the kernel. Only glibc has a call for that, so elsewhere nothing happens."""
+    if hasattr(_libc, "malloc_trim"):
+        _libc.malloc_trim(ctypes.c_size_t(0))
 
 
 def _syscall(number: int, *arguments: int) -> int:

@@ -1,10 +1,12 @@
 """The store goes away and comes back: the engine goes on, and so do saves and hits."""
 
+import gc
 import os
 import signal
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from harness.cluster import Cluster, running_cluster
 from harness.faults import Fault
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.syscalls import trim_heap
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.relay import relay_to
@@ -21,6 +24,8 @@ from tests.support.relay import relay_to
 RECOVERED_S = 60.0
 """Longest time from the store's return to the first hit."""
 QUICK: dict[str, Any] = {"breaker_open_s": 0.2, "lookup_timeout_s": 0.5, "retry_backoff_s": 0.05}
+CLIENT_MIB = 24
+"""What one client of Mooncake takes from the heap."""
 
 
 @pytest.fixture
@@ -57,6 +62,12 @@ def steps(engine: LiveEngine, count: int, pause_s: float) -> None:
     for _ in range(count):
         engine.step()
         time.sleep(pause_s)
+
+
+def anonymous_mib() -> int:
+    gc.collect()
+    status = Path("/proc/self/status").read_text(encoding="utf-8")
+    return int(status.partition("RssAnon:")[2].split()[0]) >> 10
 
 
 def test_an_outage_uses_up_no_attempt_of_a_request_that_runs_on(store, tmp_path):
@@ -122,6 +133,25 @@ def test_the_embedded_store_is_killed(tmp_path):
         customer.hits_soon()
         assert attachment.pid != first
         engine.assert_right()
+        attachment.stop()
+
+
+def test_the_clients_of_an_ended_local_store_leave_no_memory_in_the_engine(tmp_path):
+    with (
+        running_local_store(tmp_path, 32 << 20) as store,
+        live_engine(store, around=on_embedded(tmp_path, embedded_linger_s=0.0)) as engine,
+    ):
+        customer, attachment = Customer(engine), engine.connector._sides.attachment
+        engine.store = attachment
+        assert customer.hits()
+        trim_heap()  # otherwise the next clients could use what earlier tests have freed
+        before = anonymous_mib()
+        for _ in range(2):
+            os.kill(attachment.pid, signal.SIGKILL)
+            assert attachment.wait_ended(RECOVERED_S)
+            customer.hits_soon()
+        # An old client is closed only after the new one has joined.
+        wait_until(lambda: anonymous_mib() < before + CLIENT_MIB / 2, pause_s=0.5)
         attachment.stop()
 
 

@@ -62,6 +62,12 @@ def test_the_descriptor_of_a_process_is_readable_once_the_process_has_ended():
         syscalls.pidfd_open(child.pid)
 
 
+def test_a_c_library_that_cannot_trim_its_heap_is_no_error(monkeypatch):
+    """A library that has no `malloc_trim` stands in for musl."""
+    monkeypatch.setattr(syscalls, "_libc", object())
+    syscalls.trim_heap()
+
+
 def test_a_command_holds_back_mooncakes_log(monkeypatch, capfd):
     monkeypatch.delenv(LEVEL, raising=False)
     with held_back() as discard:

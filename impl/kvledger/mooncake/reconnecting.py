@@ -19,6 +19,7 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import describe, is_store_down
 from kvledger.mooncake.forwarding import ForwardingClient
+from kvledger.syscalls import trim_heap
 from kvledger.times import JOIN_AGAIN_S, JOIN_TIMEOUT_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
@@ -115,6 +116,9 @@ class ReconnectingClient(ForwardingClient):
             self._joining.release()
             if ended is not None:
                 ended.close(REJOIN_CLOSE_TIMEOUT_S)
+                # The handle has freed 24 MiB. glibc keeps them in the arena of the thread that made the handle, and
+                # the next join's thread may get another arena.
+                trim_heap()
 
     def _adopt(self, client: StoreClient) -> None:
         """The new handle is closed if it refuses the memory, or if `close` has not waited for it."""
