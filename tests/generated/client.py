@@ -41,6 +41,8 @@ class Client:
         """`account.py` sets this when the request has ended. The first part says what the circle's engines have in common."""
         self.sibling_loads: list[int] = []
         """For each load of the second connector, how often the request was preempted before."""
+        self.may_precede_check_of_copies = False
+        """Whether its engine may not yet have compared the copies of its ranks when the request arrived."""
         self.contents: dict[bytes, tuple[int, numpy.ndarray]] = {}
         """For each hash that the request has ever had: its number of tokens, and the digests of these tokens."""
         self.script = self._script(self.first)

@@ -211,6 +211,7 @@ class Fleet:
         request_id = free_ids[-1] if turn.reuses_id and free_ids else None
         self._seen["requests: with a reused id"] += request_id is not None
         self._clients.append(Client(turn, text, engine, self._pools[turn.engine], request_id))
+        self._clients[-1].may_precede_check_of_copies = self._reference.awaits_check_of_copies(turn.engine)
         self._incidents.add(self._clients[-1])
         self._accounts[turn.engine].add(self._clients[-1])
 

@@ -1,8 +1,6 @@
 """Runs `kvledger explain` on the records of one story, and judges its answer by what the story knows for sure."""
 
-import itertools
 import json
-import os
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -12,8 +10,8 @@ from typer.testing import CliRunner
 
 from kvledger.cli.app import app
 from kvledger.scheduler.record import requests
-from kvledger.sizing.format import FINE_TOKENS, WINDOW
 from tests.generated.client import Client
+from tests.generated.evictions import has_known_miss
 from tests.generated.prefills import Prefill, Prefills
 from tests.generated.story import Finding, Setup
 from tests.support.limits import HANG_S
@@ -76,23 +74,6 @@ class Records:
         return prefills
 
 
-def _may_lack_state(clients: Sequence[Client]) -> bool:
-    """A known limit: near the end of an earlier request, `explain` takes a state that was never saved for an evicted state."""
-    model = clients[0].engine.model
-    if not model.sparse_groups:
-        return False
-    near = model.common_block_tokens + FINE_TOKENS + WINDOW
-    for earlier, later in itertools.combinations(clients, 2):
-        prompt, reply = earlier.text
-        shared = len(os.path.commonprefix([prompt + reply, later.text.prompt]))  # noqa: RUF071 - these are tokens
-        forks = shared not in (len(prompt), len(prompt + reply)) and shared >= len(prompt) - model.common_block_tokens
-        turn = earlier.turn
-        was_disturbed = earlier.was_cut_off or earlier.request.num_preemptions or turn.sibling or turn.sibling_sends
-        if shared > max(0, len(prompt) - near) and (forks or was_disturbed):
-            return True
-    return False
-
-
 def impossible_causes(
     setup: Setup, clients: Sequence[Client], *, has_new_keys: bool, may_lose: bool, is_muted: bool
 ) -> set[str]:
@@ -108,7 +89,7 @@ def impossible_causes(
         "other_keys salt": any(turn.salt for turn in turns),
         "changed": may_change,
         "changed in_other_prompts": may_change,
-        "evicted": may_evict or may_lose or has_new_keys or _may_lack_state(clients),
+        "evicted": may_evict or may_lose or has_new_keys or has_known_miss(setup, clients),
         "never_stored forbidden": forbids_saves or is_muted,
         "never_stored concurrent": any(turn.starts != "idle" for turn in turns),
         "not_loaded request_option": "load" in options,

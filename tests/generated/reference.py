@@ -175,7 +175,10 @@ class Reference:
         turn, block = client.turn, self._model.common_block_tokens
         if turn.prompt // block > client.answer.hit_tokens // block and not client.sibling_loads:
             self._compared.add(turn.engine)
-        return self._checks_copies and turn.engine not in self._compared and self._setup.demands != UNCHECKED_COPIES
+        return self.awaits_check_of_copies(turn.engine) and self._setup.demands != UNCHECKED_COPIES
+
+    def awaits_check_of_copies(self, engine: int) -> bool:
+        return self._checks_copies and engine not in self._compared
 
     def _serve(self, client: Client) -> Client:
         turn = self._turn(client)

@@ -50,7 +50,7 @@ class Setup:
     in_program: bool = False
     """The engines run in the trainer's process, so the trainer can write without a call."""
     demands: str | None = None
-    """One of kvledger's known losses of hits, which the reference then does not excuse."""
+    """A known loss of `reference.py` or `evictions.py`, which the test then does not excuse."""
 
     @classmethod
     def parse(cls, values: dict[str, Any]) -> "Setup":

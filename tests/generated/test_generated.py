@@ -71,11 +71,11 @@ def test_a_story_that_once_failed_passes(replay, name):
     assert finding is None, f"{finding['rule']}: {finding['details']}"
 
 
-@pytest.mark.xfail(strict=True, raises=Finding, reason="kvledger loses this hit; once mended, delete the exception")
+@pytest.mark.xfail(strict=True, raises=Finding, reason="a known loss; once it is mended, delete the exception")
 @pytest.mark.parametrize("name", [name for name in FOUND if "loses" in FOUND[name]])
 def test_the_story_passes_without_its_exception(replay, name):
     if finding := replay(name, demands=FOUND[name]["loses"]):
-        assert finding["rule"] == "short hit", finding
+        assert finding["rule"] == FOUND[name].get("breaks", "short hit"), finding
         raise Finding(finding["rule"], finding["details"])
 
 
