@@ -25,6 +25,11 @@ FORKS_PER_WRITE = 16
 _REASONS = {reason: reason.name.lower() for reason in Reason}
 
 
+def tokens_with_kv(request: "Request") -> int:
+    """The prompt, and the answer without its last token. That token may fill a block, but no engine saves such a block."""
+    return int(max(request.num_prompt_tokens, request.num_tokens - 1))
+
+
 class Noted(Struct, gc=False):
     """What the scheduler's thread hands to the record's thread."""
 
@@ -60,7 +65,8 @@ class Prefills:
         adapter = "" if lora is None else repr((lora.name, lora.lora_path, self._adapters.salt(lora)))
         step = self._fine_hashes
         first_fine = hit // self._fine_tokens or 1
-        fine_hashes = joined(hashes[first_fine * step - 1 :: step])
+        last_fine = tokens_with_kv(request) // self._fine_tokens
+        fine_hashes = joined(hashes[first_fine * step - 1 : last_fine * step : step])
         windows = choose_windows(request.all_token_ids, max(0, hit - WINDOW + 1), key)
         fork = None
         if self._forks_left > 0:

@@ -19,7 +19,7 @@ from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
 from kvledger.scheduler.record.ids import HASH_BYTES, ID_BITS, Ids, joined
-from kvledger.scheduler.record.prefills import Noted, Prefills
+from kvledger.scheduler.record.prefills import Noted, Prefills, tokens_with_kv
 from kvledger.scheduler.request_state import RequestState
 from kvledger.sizing.format import BLOCK_TOKENS, Facts, Line
 
@@ -91,7 +91,9 @@ class RequestRecord:
         """`hashes` is None if the request shares no blocks. A request that has ended within its prompt is left out."""
         sources = state.sources
         prompt = sources.tokens if sources else request.num_prompt_tokens  # a streaming-input session's first input
-        computed = request.num_computed_tokens
+        computed = min(
+            request.num_computed_tokens, tokens_with_kv(request)
+        )  # a step may be in flight behind a stop token
         if computed < prompt:
             return
         if len(self._waiting) >= MOST_WAITING:
