@@ -168,16 +168,26 @@ class Saves:
                 self.ends.save_handed(admission, end, states, now)
 
     def _emit_answer(self, admission: Admission, now: float) -> list[Job]:
-        """Save the state at the answer's last whole block, and the blocks that its last tokens have named."""
+        """Save the state at the request's last whole block, and the blocks that its last tokens have named."""
         request = admission.request
         end = self.plan.floor(min(final_tokens(self.plan, request, admission.planned), self.most_tokens(request)))
-        has_state = self.plan.slides and end > request.num_prompt_tokens
+        has_state = self.plan.slides and (end > request.num_prompt_tokens or self._is_cut_off_behind(admission, end))
         has_new_blocks = self.plan.hit(end) > admission.offered
         if not ((has_state or has_new_blocks) and self._wants_end(request, end)):
             return []
         admission.state.turn.state_positions.add(end)
         first = admission.deferred if admission in self._deferring else self._first(request)
         return self.ends.save_last(admission, end, first, now)
+
+    def _is_cut_off_behind(self, admission: Admission, end: int) -> bool:
+        """Whether the request ends within its prompt, and has itself computed the windows at `end`. A retry needs them.
+
+        The KV of a streaming-input session may have read a token that vLLM has dropped since.
+        """
+        request = admission.request
+        if self.plan.recurrent or request.resumable or admission.resumed is None:
+            return False
+        return admission.resumed < end and bool(request.num_computed_tokens < request.num_prompt_tokens)
 
     def _wants_end(self, request: "Request", end: int) -> bool:
         if not self.saves_ends or end % self.plan.hit_unit or not self.confirmed.may_save(request):

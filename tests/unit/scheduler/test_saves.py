@@ -163,6 +163,38 @@ def test_a_request_that_ends_during_a_load_saves_nothing(before):
     assert saved_at_the_end(core, request) == {}
 
 
+def saved_after_abort(core, *, hit=0, prompt=22, resumable=False):
+    """The pieces that a request saves if it ends after 13 tokens of its prompt, with the step up to token 18 in flight."""
+    request = core.add(prompt=prompt, hit=hit)
+    request.resumable = resumable
+    core.compute(request, 13)
+    in_flight = core.schedule(request, 5)
+    core.finish(request)
+    saved = core.step()
+    core.side.apply_reports(map(done, in_flight))
+    assert core.is_idle()
+    return set(saved)
+
+
+def test_a_request_that_ends_within_its_prompt_saves_the_window_of_its_finished_steps():
+    assert saved_after_abort(Core(WINDOW, decoded=False)) == {(1, 8), (1, 12)}
+
+
+@pytest.mark.parametrize(
+    ("how", "engine"),
+    [
+        ({"hit": 12}, {}),
+        ({"prompt": 18}, {}),
+        ({"resumable": True}, {}),
+        ({}, {"decoded": True, "decoded_only": True}),
+    ],
+    ids=["no block behind its hit", "its last step is in flight", "a session", "a decode engine"],
+)
+def test_other_requests_that_end_within_their_prompt_save_no_window(how, engine):
+    core = Core(WINDOW, **{"decoded": False} | engine)
+    assert saved_after_abort(core, **how) == set()
+
+
 @pytest.mark.parametrize(("arrived", "counted"), [(False, 6), (True, 14)], ids=["loading", "loaded"])
 def test_vllm_does_not_count_the_answer_of_an_aborted_load(arrived, counted):
     core = Core(STATE)
