@@ -38,6 +38,8 @@ class Served:
     ended_s: float | None = None
     released_s: float | None = None
     """When the last whole block of its prompt became free. A save may pin that block beyond `ended_s`."""
+    pinned_at_eviction: int = 0
+    """If vLLM has evicted a block of its prompt before `released_s`: the tokens of all blocks that were pinned then."""
     own_hit: int = 0
     store_hit: int = 0
     saved: int = 0
@@ -154,6 +156,10 @@ def _ignore(*_arguments):
     pass
 
 
+def _hashes(blocks):
+    return [block.block_hash for block in blocks]
+
+
 def _with_weights(executor):
     """kvledger reads a rank's weights at the start, and after each reset."""
     worker = Worker()
@@ -186,7 +192,7 @@ class _Play:
         self._blocks = {}
         """By request: vLLM's own list of its blocks of full attention."""
         self._unreleased = []
-        self._has_pins = False
+        self._pinned_blocks = 0
         self._places = itertools.count()
         self._written_back = set()
         engine.on_step = self._scheduled
@@ -223,7 +229,7 @@ class _Play:
             self._note_time(step.begins_at - self._began_s, step.ends_at - self._began_s)
         if self._outcome.call_succeeded is None:
             self._outcome.preemptions += len(output.preempted_req_ids or ())
-            self._outcome.preempted_beside_pins |= bool(output.preempted_req_ids) and self._has_pins
+            self._outcome.preempted_beside_pins |= bool(output.preempted_req_ids and self._pinned_blocks)
         for request, _, served in self._open.values():
             if served.admitted_s is None and request.status != RequestStatus.WAITING:
                 served.admitted_s = self._now_s
@@ -268,17 +274,21 @@ class _Play:
         served.ended_s = served.released_s = self._now_s
         whole_blocks = request.num_prompt_tokens // self._engine.shape.block_size
         if blocks := self._blocks.pop(request.request_id, [])[:whole_blocks]:
-            self._unreleased.append((served, blocks[-1], blocks[-1].block_hash))
+            self._unreleased.append((served, blocks, _hashes(blocks)))
 
     def _note_pins(self):
-        for served, _, _ in self._unreleased:
+        """After a turn. vLLM has made that turn's schedule with the pins that the turn before had left."""
+        pinned_tokens = self._pinned_blocks * self._engine.shape.block_size
+        still_pinned = []
+        for served, blocks, hashes in self._unreleased:
             served.released_s = self._now_s
-        self._unreleased = [
-            (served, block, block_hash)
-            for served, block, block_hash in self._unreleased
-            if block.ref_cnt and block.block_hash == block_hash
-        ]
-        self._has_pins = self._engine.side == KVLEDGER and self._engine.connector.snapshot()["blocks_pinned"] > 0
+            if _hashes(blocks) != hashes:
+                served.pinned_at_eviction = max(served.pinned_at_eviction, pinned_tokens)
+            if blocks[-1].ref_cnt and blocks[-1].block_hash == hashes[-1]:
+                still_pinned.append((served, blocks, hashes))
+        self._unreleased = still_pinned
+        if self._engine.side == KVLEDGER:
+            self._pinned_blocks = self._engine.connector.snapshot()["blocks_pinned"]
 
     def _make_call(self):
         if self._coming or self._outcome.call_succeeded is not None:

@@ -11,7 +11,9 @@ HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
 TIME_SHARE, IDLE_SHARE = 0.02, 0.01
 HANDICAPS = (0.98, 0.96, 0.94, 0.92, 0.9)
 """After a loss, the engine without a connector plays again with these shares of its speed, and of its cache."""
-SWAP, CROWDED = "two requests swap places in the order of eviction", "hits fill the cache to its last block"
+SWAP = "two requests swap places in the order of eviction"
+PINNED_END = "a prompt loses its middle while its end is pinned"
+CROWDED = "hits fill the cache to its last block"
 """The known losses. Each has a strict expected failure in `test_differential.py`."""
 MOST_EXTRA_PREEMPTIONS = 2
 
@@ -140,25 +142,36 @@ class Comparison:
 
     def _own_cache(self):
         losses = self._against_plain("own cache", self._own_misses, self._blocks_slack)
-        slack = self._blocks_slack + sum(map(self._lost_by_swap, self._patient))
-        is_known = not self._against_plain("own cache", self._own_misses, slack)
-        return [loss._replace(known=SWAP * is_known) for loss in losses]
+        swapped = self._excused(self._outlived_tokens)
+        if not self._against_plain("own cache", self._own_misses, self._blocks_slack + swapped):
+            return [loss._replace(known=SWAP) for loss in losses]
+        either = self._excused(lambda last: self._outlived_tokens(last) + last.pinned_at_eviction)
+        if not self._against_plain("own cache", self._own_misses, self._blocks_slack + either):
+            return [loss._replace(known=PINNED_END) for loss in losses]
+        return losses
 
-    def _lost_by_swap(self, number):
-        """The request's lost tokens, as far as other prompts have outlived its document because they were pinned."""
-        ask, served = self.workload.asks[number], self.ours.requests[number]
-        requests = list(zip(self.workload.asks, self.ours.requests, strict=True))
-        ends_s = [
-            one.ended_s
-            for other, one in requests
-            if other.document == ask.document and one.ended_s <= served.admitted_s
-        ]
-        outlived = sum(
-            other.tokens
-            for other, one in requests
-            if ends_s and other.document != ask.document and one.ended_s <= max(ends_s) < one.released_s
+    def _excused(self, most_after):
+        """The requests' lost tokens. `most_after` limits each loss, by the request that last freed the same document."""
+        excused = 0
+        for number in self._patient:
+            document, served = self.workload.asks[number].document, self.ours.requests[number]
+            earlier = [
+                one
+                for ask, one in zip(self.workload.asks, self.ours.requests, strict=True)
+                if ask.document == document and one.ended_s <= served.admitted_s
+            ]
+            lost = self.plain[0].requests[number].own_hit - served.own_hit
+            if earlier and lost > 0:
+                excused += min(lost, most_after(max(earlier, key=lambda one: one.ended_s)))
+        return excused
+
+    def _outlived_tokens(self, last):
+        """The tokens of other prompts that have ended before this request, but were released after its end."""
+        return sum(
+            ask.tokens
+            for ask, one in zip(self.workload.asks, self.ours.requests, strict=True)
+            if one is not last and one.ended_s <= last.ended_s < one.released_s
         )
-        return max(0, min(outlived, self.plain[0].requests[number].own_hit - served.own_hit))
 
     def _preemptions(self):
         losses = self._against_plain("preemptions", lambda outcome: outcome.preemptions, 0)

@@ -12,7 +12,7 @@ from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.differential import search
 from tests.differential.earlier import findings_with
 from tests.differential.engine import running_store
-from tests.differential.rules import CROWDED, SWAP
+from tests.differential.rules import CROWDED, PINNED_END, SWAP
 from tests.differential.workloads import COLD, FORGETFUL, INSTANT, USUAL, WARM, Ask, Setup, Workload
 from tests.support.releases import since
 
@@ -28,7 +28,7 @@ FAULTS = {
 """By seed: a release, and the rules that it breaks."""
 SEEDS = (*FAULTS, 6, 9, 16, 821103751)
 """The further seeds have a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
-KNOWN_LOSSES = {SWAP: (777335817, 1), CROWDED: (879941012, 5)}
+KNOWN_LOSSES = {SWAP: (777335817, 1), PINNED_END: (821103751, 2), CROWDED: (879941012, 5)}
 """The seed and the workload that show each loss, if copies take no time."""
 
 
@@ -82,9 +82,21 @@ def test_a_known_loss_is_no_finding(known, name):
     assert [loss.known for loss in known[name].losses()] == [name]
 
 
+def test_a_store_that_keeps_objects_has_what_a_pinned_prompt_loses_in_vllms_cache(store, known):
+    forgetful = known[PINNED_END]
+    (cold,) = search.compare(forgetful.setup, [replace(forgetful.workload, store=COLD)], store)
+    assert cold.losses() == []
+    assert sum(served.store_hit for served in cold.ours.requests) > 0
+
+
 def release_at_once(outcome):
     for served in outcome.requests:
         served.released_s = served.ended_s
+
+
+def evict_after_the_release(outcome):
+    for served in outcome.requests:
+        served.pinned_at_eviction = 0
 
 
 def preempt_more(outcome):
@@ -96,7 +108,13 @@ def preempt_beside_pins(outcome):
 
 
 @pytest.mark.parametrize(
-    ("name", "change"), [(SWAP, release_at_once), (CROWDED, preempt_more), (CROWDED, preempt_beside_pins)]
+    ("name", "change"),
+    [
+        (SWAP, release_at_once),
+        (PINNED_END, evict_after_the_release),
+        (CROWDED, preempt_more),
+        (CROWDED, preempt_beside_pins),
+    ],
 )
 def test_the_same_loss_with_another_cause_or_size_is_a_finding(known, name, change):
     comparison = copy.deepcopy(known[name])
