@@ -49,6 +49,17 @@ def test_a_block_that_one_rank_lacks_is_no_hit(shard):
     assert find(store)[0].found == [1, 0, 0, 0]
 
 
+@pytest.mark.parametrize(
+    ("own", "sign", "is_absent"),
+    [([0, 0], 0, True), ([0, 1], 0, False), ([0, -1], 0, False), ([0, 0], 1, False), ([0, 0], None, False)],
+    ids=["nothing", "a block", "an error", "another form", "other forms not asked"],
+)
+def test_blocks_are_absent_only_if_every_form_has_answered_no(own, sign, is_absent):
+    lookup = Lookup(NAMES, "e", 0.0)
+    signs = [] if sign is None else [KeyQuery(lookup, NAMES[:1], Form(of=1), range(1), found=[sign])]
+    assert KeyQuery(lookup, NAMES[:2], KEYS.form, range(2), found=own, signs=signs).is_absent == is_absent
+
+
 def test_a_miss_costs_one_key_for_each_other_writer():
     calls = find(stored(0), replace(KEYS, reads_old=False))[1]
     assert [call for call in calls if call] == [["kvl2@n.e@r0of1@g0@01", "kvl2@n.e@r3of4@g0@01"]]
