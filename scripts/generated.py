@@ -178,6 +178,13 @@ def hit_rates_table(what: str, *replays: tuple[str, str, str]) -> str:
     )
 
 
+def fleets_table() -> str:
+    """The benchmark's own table. It names a commit, because no release has the measured behaviour yet."""
+    run = run_of("fleets")
+    versions = f"kvledger at commit {run['commit']}, vLLM {run['versions']['vllm']} and Mooncake {run['mooncake']}"
+    return f"{result_of('fleets')['tables'][0]}\n\nThe fleets were measured with {versions}.\n"
+
+
 def write_back_table() -> str:
     columns = {
         "write-through": "kvledger, memory",
@@ -400,6 +407,7 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
         "chats",
         lambda: hit_rates_table("The chats' hit rates", ("random", "chats/replay", "")),
     ),
+    ("reference/comparison.md", "fleets", fleets_table),
     ("reference/comparison.md", "write-back", write_back_table),
     ("reference/comparison.md", "write-back times", lambda: times_table("time", WRITE_BACK_SIDES, WRITE_BACK_ROWS)),
     ("reference/comparison.md", "hits", lambda: times_table("TTFT", HIT_SIDES, HIT_ROWS)),

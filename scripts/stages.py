@@ -34,6 +34,12 @@ def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
     return pytest(f"vLLM {release}", *choice, marker=marker, jobs=2, using=("--vllm", release))
 
 
+def fleet_on_newest_mooncake(*choice: str) -> Stage:
+    """The stages of the newest vLLM play the same fleet on the Mooncake in .venv."""
+    using = ("--vllm", NEWEST, "--mooncake", MOONCAKE)
+    return Stage(f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, *using), (*choice, "tests/differential/test_fleets.py"))
+
+
 def quick() -> Lanes:
     return [
         [pytest("unit tests and the scenarios", "--ci", marker="quick", jobs=3)],
@@ -69,6 +75,7 @@ def each_change() -> Lanes:
         [
             LINT,
             on_vllm(NEWEST, "--ci"),
+            fleet_on_newest_mooncake("--ci"),
             Stage("the core models (TLC)", (*MODELS, "--ci")),
             Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/gpu/test_connector.py",)),
         ],
@@ -97,6 +104,8 @@ def nightly() -> Lanes:
             pytest("the long tests", "--long", marker=f"{IN_VENV} and not e2e", jobs=3),
             pytest("real engines", "--long", marker="e2e and not release", jobs=1),
             pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
+            fleet_on_newest_mooncake("--deep"),
+            Stage(f"fleets on Mooncake {MOONCAKE}, 20 minutes", compare(20, "--fleets", "--mooncake", MOONCAKE)),
         ],
         [
             LINT,
@@ -104,7 +113,8 @@ def nightly() -> Lanes:
             ALL_CUDA,
             on_vllm(NEWEST, "--deep"),
             Stage("the generated test, 30 minutes", generate),
-            Stage("the differential test, 20 minutes", compare(20)),
+            Stage("the differential test, 20 minutes", compare(20, "--no-fleets")),
+            Stage("fleets, 20 minutes", compare(20, "--fleets")),
             Stage("mutation tests", ("scripts/mutation.sh",)),
         ],
     ]

@@ -81,7 +81,7 @@ class CountedEngine:
             setattr(scheduler, name, self._bytecodes.counted(getattr(scheduler, name)))
 
     def _await_saves(self, _tokens=0):
-        rank = self._engine._rank
+        rank = self._engine.ranks[0]
         if self._side == IN_TREE:
             wait_until(lambda: not rank.connector_worker.kv_send_thread.request_queue.unfinished_tasks)
         else:  # a held save begins with the next step
