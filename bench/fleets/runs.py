@@ -21,8 +21,14 @@ def _second_questions(tokens_per_s: int) -> Draw:
 
 def _mixed(setup: FleetSetup, kinds: tuple[str, ...], routing: str) -> Draw:
     """The store holds a quarter of the traffic, and each engine gets 1,000 new tokens a second."""
-    sizes = {"engines": setup.engines, "tokens": 4 * setup.store_tokens, "tokens_per_s": 1000 * setup.engines}
-    return partial(traffic.mixed, weights=dict.fromkeys(kinds, 1), routing=routing, **sizes)
+    return partial(
+        traffic.mixed,
+        weights=dict.fromkeys(kinds, 1),
+        engines=setup.engines,
+        routing=routing,
+        tokens=4 * setup.store_tokens,
+        tokens_per_s=1000 * setup.engines,
+    )
 
 
 CASES: dict[FleetSetup, dict[str, Draw]] = {

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from bench.engine import BenchEngine
+from bench.engine import BenchEngine, kv_memory
 from bench.harness import KVLEDGER
 from bench.prompts import prompt_of
 from kvledger.local_store.attachment import resize_local_store
@@ -39,6 +39,11 @@ def start(start_store, monkeypatch):
         yield start
 
 
+def zeros_of_one_head(shape):
+    """Nothing is computed, and ranks that are copies pass their comparison only with zeros then."""
+    return kv_memory(replace(shape, heads=1)).zero_()
+
+
 def serve(engine, prompt):
     """Returns the tokens that have hit in the store."""
     request = engine.add(prompt)
@@ -62,6 +67,13 @@ def test_a_prompt_that_is_larger_than_the_store_hits_about_as_much_as_fits(start
     serve(engine, prompt_of(2, older_tokens))
     hits = [serve(engine, DOCUMENT) for _ in range(3)]
     assert min(hits[1:]) >= 0.83 * STORE_TOKENS
+
+
+@pytest.mark.parametrize(("heads", "objects"), [(2, 2), (1, 1)], ids=["shards", "copies"])
+def test_the_limit_counts_the_objects_of_all_ranks(start, heads, objects):
+    engine = start(replace(SHAPE, ranks=2, heads=heads), memory=zeros_of_one_head)
+    serve(engine, DOCUMENT)
+    assert serve(engine, DOCUMENT) == pytest.approx(0.83 * STORE_TOKENS / objects, rel=0.02)
 
 
 def test_the_skipped_blocks_are_counted_and_named_once(start, caplog):
