@@ -20,14 +20,15 @@ from tests.support.releases import since
 pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 RELEASE_0_7, RELEASE_0_8 = "1175ceb7", "2cf16f75"
 FAULTS = {
-    11: (RELEASE_0_7, {"own cache", "call"}),
+    6: (RELEASE_0_7, {"call"}),
+    11: (RELEASE_0_7, {"own cache"}),
     12: (RELEASE_0_7, {"saved tokens", "hit tokens"}),
-    14: (RELEASE_0_7, {"first token"}),
+    24: (RELEASE_0_7, {"first token"}),
     21: (RELEASE_0_8, {"idle GPU"}),
 }
 """By seed: a release, and the rules that it breaks."""
-SEEDS = (*FAULTS, 6, 9, 16, 821103751)
-"""The further seeds have a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
+SEEDS = (*FAULTS, 9, 14, 16, 821103751)
+"""Among them are a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
 KNOWN_LOSSES = {SWAP: (777335817, 1), PINNED_END: (821103751, 2), CROWDED: (879941012, 5)}
 """The seed and the workload that show each loss, if copies take no time."""
 
