@@ -13,8 +13,8 @@ from unittest import mock
 
 from vllm.v1.outputs import KVConnectorOutput
 
-from bench.engine import BOUND_S, IDLE_STEP_S, BenchEngine, Step, TimedConnector
-from bench.harness import IN_TREE, KVLEDGER, RAW
+from bench.engine import BOUND_S, IDLE_STEP_S, BenchEngine, Step, TimedConnector, Turn
+from bench.harness import IN_TREE, KVLEDGER
 from bench.simulated.clock import Clock
 from bench.simulated.link import CopyTimes, InTreeLink, LedgerLink, Link
 from kvledger.assembly import Parts
@@ -71,8 +71,10 @@ class SimulatedEngine(BenchEngine):
         self.step_s, self.token_s = times.step_s, times.token_s
         self._late = deque(KVConnectorOutput() for _ in range(times.late_steps))
         self._link: Link | None = None
-        if times.copies is not None and side != RAW:
-            self._link = (LedgerLink if side == KVLEDGER else InTreeLink)(self, times.copies)
+        if times.copies is not None and side == KVLEDGER:
+            self._link = LedgerLink(self, times.copies)
+        elif times.copies is not None and side == IN_TREE:
+            self._link = InTreeLink(self, times.copies, self._await_transfers)
         if side == KVLEDGER:
             self._time_lookups(self.connector.scheduler_side._lookups, times.lookup_s)  # noqa: SLF001
 
@@ -98,6 +100,11 @@ class SimulatedEngine(BenchEngine):
         if lookup_s:
             service.result = result
 
+    def step(self) -> Turn:
+        if self._link:
+            self._link.before_turn()
+        return super().step()
+
     def _seconds_for(self, tokens: int) -> float:
         if tokens:
             return super()._seconds_for(tokens)
@@ -114,7 +121,7 @@ class SimulatedEngine(BenchEngine):
         results = super()._run_ranks(step)
         self._await_transfers()
         if self._link:
-            self._link.begin(step)
+            self._link.after_hooks(step)
         return results
 
     def _before_results(self) -> None:

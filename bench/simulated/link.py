@@ -1,11 +1,12 @@
 """Gives a rank's copies a simulated duration, by holding their reports back.
 
-The bytes have moved when a step's hooks end, so other engines can find an object a little early. But the blocks stay pinned,
+All bytes move at the copy's beginning, so other engines can find an object a little early. But the blocks stay pinned,
 and a request waits for its load, for as long as the copy would take. Both connectors copy at the same speed.
 """
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -80,10 +81,10 @@ class Link(ABC):
         moment = min(self._finished_loads.next_at(), self._reports.next_at())
         return None if moment == math.inf else moment
 
-    def _save(self, objects: int, after: float = 0.0) -> float:
+    def _save(self, objects: int) -> float:
         """Returns the time at which the store has these objects."""
         self.saved_objects += objects
-        return self._saves.launch(objects * self._object_tokens * self._times.save_s, after)
+        return self._saves.launch(objects * self._object_tokens * self._times.save_s)
 
     def deliver(self, told: KVConnectorOutput) -> KVConnectorOutput:
         """Takes what the rank says with a step's output. Returns what it would have said by now."""
@@ -98,9 +99,12 @@ class Link(ABC):
             kv_connector_worker_meta=self._deliver_reports(told.kv_connector_worker_meta),
         )
 
+    def before_turn(self) -> None:  # noqa: B027 - not every connector has work then
+        """In a fleet, this is a moment at which no other engine is behind this one."""
+
     @abstractmethod
-    def begin(self, step: Step) -> None:
-        """The rank has made the transfers of this step."""
+    def after_hooks(self, step: Step) -> None:
+        """The rank has got this step, and has ended the transfers that it has begun."""
 
     @abstractmethod
     def _deliver_reports(self, metadata: Any) -> Any:
@@ -110,25 +114,35 @@ class Link(ABC):
 class InTreeLink(Link):
     """A save begins after its step's forward, and pins its blocks until the store has them."""
 
-    def __init__(self, engine: BenchEngine, times: CopyTimes) -> None:
+    def __init__(self, engine: BenchEngine, times: CopyTimes, await_transfers: Callable[[], None]) -> None:
         super().__init__(engine, times)
+        self._await_transfers = await_transfers
         self._ends_at: dict[int, float] = {}
         self._put_objects = 0
-        service = engine.ranks[0].connector_worker.kv_send_thread.store_service
-        put = service.put
+        self._of_this_step: list[Any] = []
+        self._behind_forward = Held[Any]()
+        """The connector waits for the forward in real time, so its saves must not reach it before."""
+        thread = engine.ranks[0].connector_worker.kv_send_thread
+        self._start_save, thread.add_request = thread.add_request, self._of_this_step.append
+        put = thread.store_service.put
 
         def count_and_put(keys: list[str], *arguments: Any) -> Any:
             self._put_objects += len(keys)
             return put(keys, *arguments)
 
-        service.put = count_and_put
+        thread.store_service.put = count_and_put
 
-    def begin(self, step: Step) -> None:
-        requests = step.output.kv_connector_metadata.requests
-        job_ids = [request.store_job_id for request in requests if request.store_job_id is not None]
-        if job_ids:
-            self._ends_at |= dict.fromkeys(job_ids, self._save(self._put_objects, after=step.ends_at))
+    def before_turn(self) -> None:
+        for job in self._behind_forward.take(self._clock()):
             self._put_objects = 0
+            self._start_save(job)
+            self._await_transfers()
+            self._ends_at[job.store_job_id] = self._save(self._put_objects)
+
+    def after_hooks(self, step: Step) -> None:
+        for job in self._of_this_step:
+            self._behind_forward.add(step.ends_at, job)
+        self._of_this_step.clear()
 
     def _deliver_reports(self, metadata: Any) -> Any:
         for job_id in metadata.completed_saves if metadata else ():
@@ -147,7 +161,7 @@ class LedgerLink(Link):
         self._ends_at: dict[int, tuple[float, float]] = {}
         """By save: the end of its copy into the staging memory, and its own end."""
 
-    def begin(self, step: Step) -> None:
+    def after_hooks(self, step: Step) -> None:
         plan = step.output.kv_connector_metadata.plan
         for job in plan.jobs:
             if job.kind is Kind.LOAD:
