@@ -61,31 +61,31 @@ class Fleet:
     """Each engine has its own clock. The engine that is furthest behind takes the next turn, at the time of the store."""
 
     def __init__(self, store: SimulatedStore, engines: Sequence[SimulatedEngine]) -> None:
-        self._store = store
-        self._engines = engines
+        self.store = store
+        self.engines = engines
 
     def play(self, asks: Sequence[Ask]) -> float:
         """Returns the hit rate in percent. Each play has new tokens, and begins with empty caches and an empty store."""
-        self._store.clock.advance_to(max(engine.clock() for engine in self._engines) + PAUSE_S)
-        self._store.client.remove_all(True)
-        for engine in self._engines:
+        self.store.clock.advance_to(max(engine.clock() for engine in self.engines) + PAUSE_S)
+        self.store.client.remove_all(True)
+        for engine in self.engines:
             engine.forget()
         counted = [(ask, request) for ask, request in self._serve(asks) if ask.counts]
-        hits = sum(self._engines[ask.engine].hit_tokens[request.request_id] for ask, request in counted)
+        hits = sum(self.engines[ask.engine].hit_tokens[request.request_id] for ask, request in counted)
         return 100 * hits / sum(ask.tokens for ask, _ in counted)
 
     def _serve(self, asks: Sequence[Ask]) -> list[tuple[Ask, Any]]:
-        began_at = self._store.clock()
+        began_at = self.store.clock()
         token_of: dict[int, int] = defaultdict(_token_ids.__next__)
         coming = deque(asks)
         served = []
-        while (busy := [engine for engine in self._engines if engine.is_busy]) or coming:
+        while (busy := [engine for engine in self.engines if engine.is_busy]) or coming:
             arrives_at = began_at + coming[0].at_s if coming else math.inf
             engine = min(busy, key=lambda one: one.clock(), default=None)
             if engine is None or arrives_at <= engine.clock():
                 ask = coming.popleft()
                 prompt = [token for text in ask.prompt for token in [token_of[text.number]] * text.tokens]
-                served.append((ask, self._arrive(self._engines[ask.engine], prompt, ask.answer, arrives_at)))
+                served.append((ask, self._arrive(self.engines[ask.engine], prompt, ask.answer, arrives_at)))
             elif engine.clock() > began_at + asks[-1].at_s + STUCK_S:
                 raise TimeoutError(f"{engine.side}: still busy {STUCK_S:g} simulated seconds after the last request")
             else:
@@ -93,24 +93,25 @@ class Fleet:
         return served
 
     def _arrive(self, engine: SimulatedEngine, prompt: list[int], answer: int, moment: float) -> Any:
-        self._store.clock.advance_to(moment)
+        self.store.clock.advance_to(moment)
         engine.clock.advance_to(moment)
         return engine.add(prompt, answer)
 
     def _take_turn(self, engine: SimulatedEngine) -> None:
-        self._store.clock.advance_to(engine.clock())
+        self.store.clock.advance_to(engine.clock())
         saved_before = engine.saved_objects
         engine.step()
         if engine.saved_objects > saved_before:
-            self._store.await_eviction()
+            self.store.await_eviction()
 
 
 @contextlib.contextmanager
-def running_fleet(side: str, setup: FleetSetup) -> Iterator[Fleet]:
-    """Each connector and its master have their default settings."""
-    with simulated_store(side, (setup.store_gib << 30) // SHRINK) as store:
+def running_fleet(side: str, setup: FleetSetup, *, evicts_as: str | None = None) -> Iterator[Fleet]:
+    """The connector has its default settings, and so has its master, unless that `evicts_as` another side's master."""
+    with simulated_store(evicts_as or side, (setup.store_gib << 30) // SHRINK) as store:
+        settings = store.settings_for(side)
         engines = [
-            SimulatedEngine(side, setup.shape, TIMES, Clock(), _memory, **store.settings) for _ in range(setup.engines)
+            SimulatedEngine(side, setup.shape, TIMES, Clock(), _memory, **settings) for _ in range(setup.engines)
         ]
         try:
             yield Fleet(store, engines)

@@ -56,7 +56,9 @@ def replay(
     with ExitStack() as stack:
         store = stack.enter_context(simulated_store(case.side, memory_bytes))
         clock = store.clock
-        settings = store.settings | _settings(case, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
+        settings = store.settings_for(case.side) | _settings(
+            case, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
+        )
         engines = []
         for _ in range(case.engines):
             engine = SimulatedEngine(case.side, shape_for(arrivals, layout), TIMES, clock, layout.memory, **settings)

@@ -23,13 +23,15 @@ EVICTION_POLL_S = 0.005
 class SimulatedStore:
     """Made by `simulated_store`."""
 
-    def __init__(self, side: str, cluster: Cluster, clock: MasterClock, client: Any) -> None:
+    def __init__(self, cluster: Cluster, clock: MasterClock, client: Any) -> None:
         self.clock = clock
         self.client = client
         self._master_http = f"127.0.0.1:{cluster.metrics_port}"
         self._watermark = watermark_of(cluster.pids[0])
-        self.settings: dict[str, Any] = {"master_http": self._master_http} if side == KVLEDGER else {}
-        """For an engine. With these, kvledger knows as much of this store as it knows of its default local store."""
+
+    def settings_for(self, side: str) -> dict[str, Any]:
+        """With these, kvledger knows as much of this store as it knows of its default local store."""
+        return {"master_http": self._master_http} if side == KVLEDGER else {}
 
     def await_eviction(self) -> None:
         """Wait until the store is below its watermark, or a whole eviction has found only leases. Raises TimeoutError."""
@@ -56,4 +58,4 @@ def simulated_store(side: str, memory_bytes: int) -> Iterator[SimulatedStore]:
         cluster.start_owner(shared=True, store_owners=1)
         stack.enter_context(on_store(cluster.master_address))
         client = stack.enter_context(contextlib.closing(store_client(cluster.master_address)))
-        yield SimulatedStore(side, cluster, clock, client)
+        yield SimulatedStore(cluster, clock, client)

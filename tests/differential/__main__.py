@@ -92,9 +92,10 @@ def play_fleet(seed, began, counts, *, shows):
     for traffic, rates in zip(traffics, fleets.compare(setup, traffics, always_repeats=shows), strict=True):
         counts["traffics of fleets"] += 1
         leads.append(rates.lead)
-        print(f"  {'FINDING, fleet: ' * rates.is_loss}{rates} ({traffic})", flush=True)
-        if rates.is_loss:
-            counts["FINDING, fleet"] += 1
+        kind = "FINDING, fleet" if rates.is_finding else "known loss, fleet" if rates.is_loss else ""
+        print(f"  {kind}{': ' * bool(kind)}{rates} ({traffic})", flush=True)
+        if kind:
+            counts[kind] += 1
             print(f"    ./dev compare --seed {seed} --count 1 --fleets  # on Mooncake {installed_version()}")
     return leads
 

@@ -13,9 +13,11 @@ from tests.support.releases import since
 pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 RELEASE_0_8, SEED = "2cf16f75", 2
 """That release leased long prompts. With this seed, four engines then keep each other's prompts out of the store."""
+SEED_OF_KNOWN_LOSS = 338169856
+"""In its first traffic, the in-tree connector happens to gain from the saves that the store refuses."""
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse=True, scope="module")
 def _gcc():
     if shutil.which("gcc") is None:
         missing("the master's simulated clock needs gcc")
@@ -30,6 +32,29 @@ def test_a_fleet_hits_as_much_as_with_the_in_tree_connector():
 @pytest.mark.deep
 def test_the_leases_of_an_earlier_release_are_found(tmp_path):
     assert findings_with(RELEASE_0_8, tmp_path, f"--seed={SEED}", "--fleets") == {"fleet"}
+
+
+@pytest.fixture(scope="module")
+def known_loss():
+    setup, traffics = fleets.draw(SEED_OF_KNOWN_LOSS)
+    (rates,) = fleets.compare(setup, traffics[:1])
+    return rates
+
+
+@pytest.mark.deep
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known loss; once it is gone, delete the control")
+def test_the_known_loss_is_gone(known_loss):
+    assert not known_loss.is_loss, str(known_loss)
+
+
+@pytest.mark.deep
+def test_the_known_loss_is_no_finding(known_loss):
+    assert not known_loss.is_finding, str(known_loss)
+
+
+@pytest.mark.parametrize(("control", "is_finding"), [([], True), ([50.0], True), ([46.0], False)])
+def test_a_loss_is_known_only_if_the_control_loses_too(control, is_finding):
+    assert fleets.HitRates([45.0], [50.0], control).is_finding is is_finding
 
 
 @pytest.mark.parametrize(
