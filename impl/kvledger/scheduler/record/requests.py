@@ -91,9 +91,8 @@ class RequestRecord:
         """`hashes` is None if the request shares no blocks. A request that has ended within its prompt is left out."""
         sources = state.sources
         prompt = sources.tokens if sources else request.num_prompt_tokens  # a streaming-input session's first input
-        computed = min(
-            request.num_computed_tokens, tokens_with_kv(request)
-        )  # a step may be in flight behind a stop token
+        # A step may be in flight behind a stop token.
+        computed = min(request.num_computed_tokens, tokens_with_kv(request))
         if computed < prompt:
             return
         if len(self._waiting) >= MOST_WAITING:
