@@ -4,6 +4,9 @@ import shutil
 
 import pytest
 
+from bench.fleets.fleet import FleetSetup, running_fleet
+from bench.fleets.traffic import Ask, Text
+from bench.harness import KVLEDGER
 from tests.differential import fleets
 from tests.differential.earlier import findings_with
 from tests.support.programs import missing
@@ -27,6 +30,16 @@ def test_a_fleet_hits_as_much_as_with_the_in_tree_connector():
     rates = list(fleets.compare(*fleets.draw(SEED)))
     assert [str(one) for one in rates if one.is_loss] == [], f"./dev compare --seed {SEED} --count 1 --fleets"
     assert all(min(one.in_tree) > 0 for one in rates)
+
+
+def test_a_prompt_that_one_engine_serves_from_its_own_cache_stays_in_the_store_for_the_others():
+    """Other prompts fill the store twice within 40 s, but only a part of the first engine's cache."""
+    popular = Text(0, 2048)
+    asks = [Ask(float(at_s), 0, (popular, Text(at_s + 1, 8)), answer=1, counts=False) for at_s in range(0, 40, 4)]
+    asks += [Ask(at_s + 0.5, 1, (Text(100 + at_s, 3000),), answer=1, counts=False) for at_s in range(0, 40, 2)]
+    asks.append(Ask(40.0, 1, (popular, Text(99, 8)), answer=1))
+    with running_fleet(KVLEDGER, FleetSetup(engines=2, block=64)) as fleet:
+        assert fleet.play(sorted(asks)) == pytest.approx(100 * 2048 / 2056)
 
 
 @pytest.mark.deep

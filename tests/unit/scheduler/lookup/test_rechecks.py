@@ -11,6 +11,7 @@ from kvledger.protocol.selection import KNOWN_HASHES
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import RECHECK_KEYS
+from kvledger.times import LEASE_S
 from tests.support.ledgers import make_ledger
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, Store
@@ -35,7 +36,7 @@ def recheck(rechecks, names):
     return rechecks.gone("")
 
 
-def test_only_what_is_believed_stored_is_asked_for_once_a_minute(asked):
+def test_only_what_is_believed_stored_is_asked_for_once_a_period(asked):
     store, clock, rechecks = asked
     assert [recheck(rechecks, names) for names in (HASHES, HASHES, HASHES[5:], [])] == [None] * 4
     assert store.chunks() == [HASHES[:4]]
@@ -49,12 +50,11 @@ def test_the_first_block_that_is_gone_is_named_with_the_rest_of_its_prompt(asked
     assert recheck(rechecks, HASHES) == (HASHES[2:], clock.now)
 
 
-@pytest.mark.parametrize(("seconds", "saved", "first"), [(EVERY_S - 1, 4, 2), (EVERY_S, 0, 0), (0, 5, 0)])
-def test_a_turn_asks_for_all_its_blocks_only_after_a_minute_or_half_a_cache_of_saves(asked, seconds, saved, first):
+@pytest.mark.parametrize(("seconds", "first"), [(LEASE_S - 1, 2), (LEASE_S, 0)])
+def test_a_turn_asks_for_all_its_blocks_only_when_their_leases_may_have_ended(asked, seconds, first):
     store, clock, rechecks = asked
     rechecks.ask(HASHES, 2)
     clock.now += seconds
-    rechecks.saved(saved)
     rechecks.ask(HASHES, 4)
     assert store.chunks() == [HASHES[:2], HASHES[first:4]]
 
