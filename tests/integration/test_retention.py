@@ -131,7 +131,7 @@ def test_the_calls_for_a_kept_prefix_are_counted(engines):
 
 def test_a_local_hit_that_the_store_has_lost_is_stored_again(engines):
     engine = engines()
-    keys = serve(engine, PROMPT) | serve(engine, PROMPT)  # the second request uses up this minute's recheck
+    keys = serve(engine, PROMPT) | serve(engine, PROMPT)  # the second request uses up this period's recheck
     engine.clients["rank0"].remove(list(keys))
     assert serve(engine, PROMPT, "10m") == keys
 
