@@ -524,6 +524,7 @@ class SchedulerSide(OldSchedulerCalls):
                 self._forget(old, self._clock(), ())
             return
         self._upkeep.saved(settled, self._admissions.get(settled.request_id))
+        self._hits.saved(settled.job)
         if removed := self._saves.settle(settled):
             self._forget(removed, self._clock(), removed)
 

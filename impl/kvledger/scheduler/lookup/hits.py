@@ -175,6 +175,11 @@ class Hits:
             lookups.rechecks.missed(gone.names[0])
             self._forget(gone.names, gone.asked_at, gone.names[:1])
 
+    def saved(self, job: Job) -> None:
+        """A save has ended."""
+        if self._asked is not None:
+            self._asked.rechecks.saved(len(job.hashes))
+
     def waiting(self) -> frozenset[str]:
         """The ids of the requests that have a lookup and are not admitted yet."""
         return self._asked.waiting() if self._asked is not None else frozenset()

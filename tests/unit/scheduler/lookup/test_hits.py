@@ -590,6 +590,16 @@ def test_after_the_miss_of_a_stored_block_a_prompt_is_rechecked_again(make, loca
     assert (HASHES, 100.0, [HASHES[0]]) in e.forgotten
 
 
+def test_after_saves_of_more_than_half_the_cache_a_prompt_is_rechecked_again(make):
+    e = make()
+    job = store(e.ledger, "other", 5, hashes=HASHES)
+    settle(e.ledger, done(job))
+    e.match(e.a, 20)
+    e.hits.saved(job)
+    e.match(e.b, 20)
+    assert e.service.counters.asked == 2
+
+
 def test_a_tail_in_the_cache_of_vllm_is_rechecked_after_the_admission(make):
     e = make(WITH_TAILS)
     tail = HASHES[4] + b"\1"

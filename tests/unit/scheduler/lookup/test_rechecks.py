@@ -50,11 +50,12 @@ def test_the_first_block_that_is_gone_is_named_with_the_rest_of_its_prompt(asked
     assert recheck(rechecks, HASHES) == (HASHES[2:], clock.now)
 
 
-@pytest.mark.parametrize(("seconds", "first"), [(LEASE_S - 1, 2), (LEASE_S, 0)])
-def test_a_turn_asks_for_all_its_blocks_only_when_their_leases_may_have_ended(asked, seconds, first):
+@pytest.mark.parametrize(("seconds", "saved", "first"), [(LEASE_S - 1, 4, 2), (LEASE_S, 0, 0), (0, 5, 0)])
+def test_a_turn_asks_for_all_its_blocks_only_after_a_lease_or_half_a_cache_of_saves(asked, seconds, saved, first):
     store, clock, rechecks = asked
     rechecks.ask(HASHES, 2)
     clock.now += seconds
+    rechecks.saved(saved)
     rechecks.ask(HASHES, 4)
     assert store.chunks() == [HASHES[:2], HASHES[first:4]]
 
