@@ -11,11 +11,12 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
+from bench.files import wait_until
 from bench.harness import IN_TREE, KVLEDGER
 from bench.replay.arrival import Arrival
 from bench.replay.engine import BLOCK, Scaled, Tally, serve, shape_for
 from bench.replay.models import MODELS
-from bench.simulated.engine import SimulatedEngine, Times, wait_for
+from bench.simulated.engine import SimulatedEngine, Times
 from bench.simulated.store import SimulatedStore, simulated_store
 from harness.progress import Progress, child_main
 from kvledger.disk.limit import OWN_BYTES, PAGE
@@ -99,7 +100,7 @@ def _end_turn(engine: SimulatedEngine, store: SimulatedStore) -> None:
 def _remove_old_states(engine: SimulatedEngine) -> None:
     if superseder := _superseder(engine):
         superseder._queue(lambda: None)  # noqa: SLF001 - its own timer waits in real time
-        wait_for(lambda: superseder.wait_idle(1.0), "the removal of old states")
+        wait_until(lambda: superseder.wait_idle(1.0), "the removal of old states")
 
 
 def _superseder(engine: SimulatedEngine) -> Any:

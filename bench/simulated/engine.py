@@ -4,7 +4,6 @@ Transfers and lookups are real, but the clock stands still until they have ended
 simulated time at which it would have ended. So a workload gives the same result on a busy host and on an idle host.
 """
 
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,13 +12,16 @@ from unittest import mock
 
 from vllm.v1.outputs import KVConnectorOutput
 
-from bench.engine import BOUND_S, IDLE_STEP_S, BenchEngine, Step, TimedConnector, Turn
+from bench.engine import IDLE_STEP_S, BenchEngine, Step, TimedConnector, Turn
+from bench.files import wait_until
 from bench.harness import IN_TREE, KVLEDGER
 from bench.simulated.clock import Clock
 from bench.simulated.link import CopyTimes, InTreeLink, LedgerLink, Link
 from kvledger.assembly import Parts
 from kvledger_conformance.engine import compat, hooks
 
+POLL_S = 0.0001
+"""Real time, between two looks at a lookup or a transfer."""
 LONGEST_EMPTY_STEP_S = 0.01
 """While vLLM only waits for a copy, one empty step stands for up to ten. That saves real time."""
 
@@ -37,15 +39,6 @@ class Times:
     """With None, a transfer is reported at once, and with the real time that it has taken."""
     late_steps: int = 0
     """The ranks' results reach the scheduler so many steps late."""
-
-
-def wait_for(is_done: Callable[[], bool], what: str, pause_s: float = 0.0001) -> None:
-    """Waits in real time. Raises TimeoutError."""
-    deadline = time.monotonic() + BOUND_S
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"{what} has not ended within {BOUND_S:g} s")
-        time.sleep(pause_s)
 
 
 class SimulatedEngine(BenchEngine):
@@ -88,7 +81,7 @@ class SimulatedEngine(BenchEngine):
 
         def ask(*arguments: Any, **named: Any) -> Any:
             lookup = real_ask(*arguments, **named)
-            wait_for(lambda: lookup.done, "a lookup")
+            wait_until(lambda: lookup.done, "a lookup", POLL_S)
             return lookup
 
         def result(lookup: Any, wait_s: float) -> Any:
@@ -131,9 +124,9 @@ class SimulatedEngine(BenchEngine):
         if self.side == IN_TREE:
             worker = self.ranks[0].connector_worker
             queues = [thread.request_queue for thread in (worker.kv_send_thread, *worker.kv_recv_threads)]
-            wait_for(lambda: not any(queue.unfinished_tasks for queue in queues), "a transfer")
+            wait_until(lambda: not any(queue.unfinished_tasks for queue in queues), "a transfer", POLL_S)
         elif self.side == KVLEDGER:
-            wait_for(lambda: self.ranks[0].rank_side.wait_idle(1.0), "a transfer")
+            wait_until(lambda: self.ranks[0].rank_side.wait_idle(1.0), "a transfer", POLL_S)
 
     def _wait_until(self, moment: float) -> None:
         self.clock.advance_to(moment)

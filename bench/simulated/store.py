@@ -8,9 +8,9 @@ from unittest import mock
 
 from bench.connectors import eviction_flags, new_cluster, on_store
 from bench.engine import BOUND_S
+from bench.files import wait_until
 from bench.harness import KVLEDGER
 from bench.simulated.clock import MasterClock, master_clock
-from bench.simulated.engine import wait_for
 from bench.stores import watermark_of
 from harness.audit import store_client
 from harness.cluster import Cluster
@@ -43,7 +43,7 @@ class SimulatedStore:
             has_room = found.get("allocated_bytes", 0) <= self._watermark * found.get("total_capacity_bytes", 0)
             return has_room or attempts[-1] >= attempts[0] + 2  # the first may have begun before the last save
 
-        wait_for(has_ended, "the master's eviction", EVICTION_POLL_S)
+        wait_until(has_ended, "the master's eviction", EVICTION_POLL_S)
 
 
 @contextlib.contextmanager
