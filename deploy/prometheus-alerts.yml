@@ -44,6 +44,33 @@ groups:
           summary: "{{ $labels.instance }}: ranks that should hold the same KV differ, so the engine neither saves nor loads"
           runbook: docs/guides/monitoring.md#kvledgerranksdiffer
 
+      - alert: KvledgerBlocksRefused
+        expr: >-
+          sum by (job, instance, engine, fault) (
+          increase(vllm:kvledger_faults_total{fault=~"step failed|unconfirmed blocks|old weights"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault=~"step failed|unconfirmed blocks|old weights"}
+          unless vllm:kvledger_faults_total{fault=~"step failed|unconfirmed blocks|old weights"} offset 1h))
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: KV that may be wrong was not saved ({{ $labels.fault }})"
+          runbook: docs/guides/monitoring.md#kvledgerblocksrefused
+
+      - alert: KvledgerCacheOff
+        expr: vllm:kvledger_state{state="off"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }}: the engine serves without the store, because of {{ $labels.cause }}"
+          runbook: docs/guides/monitoring.md#kvledgercacheoff
+
+      - alert: KvledgerLoadsOff
+        expr: vllm:kvledger_state{cause="loads_off"} == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the engine loads nothing, because an option of vLLM rules that out"
+          runbook: docs/guides/monitoring.md#kvledgerloadsoff
+
       - alert: KvledgerLaneDown
         expr: vllm:kvledger_lane_up == 0
         for: 1m
@@ -69,12 +96,42 @@ groups:
           runbook: docs/guides/monitoring.md#kvledgerstorenotjoined
 
       - alert: KvledgerStoreLeftAlone
-        expr: max by (job, instance, engine, breaker) (vllm:kvledger_breaker_open) == 1
+        expr: max by (job, instance, engine, breaker) (vllm:kvledger_breaker_open{breaker=~"lookup|load|store"}) == 1
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the store is unavailable, so the engine skips it ({{ $labels.breaker }})"
           runbook: docs/guides/monitoring.md#kvledgerstoreleftalone
+
+      - alert: KvledgerDiskFails
+        # The counters show a disk that fails only now and then.
+        expr: >-
+          count by (job, instance, engine) (
+          vllm:kvledger_state{cause=~"disk_unwritable|disk_unavailable"} == 1
+          or rate(vllm:kvledger_faults_total{fault=~"disk error|disk lookup .*|(read|remove)_file (E[A-Z]+|.*Error)"}[5m]) > 0)
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the disk tier cannot be written or read"
+          runbook: docs/guides/monitoring.md#kvledgerdiskfails
+
+      - alert: KvledgerDiskSlow
+        expr: >-
+          sum by (job, instance, engine) (
+          rate(vllm:kvledger_faults_total{fault=~"disk slow|disk behind|read_file call silent"}[10m])) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the disk tier is too slow, which costs hits"
+          runbook: docs/guides/monitoring.md#kvledgerdiskslow
+
+      - alert: KvledgerOldStoreUnavailable
+        expr: vllm:kvledger_state{cause="old_store_unavailable"} == 1
+        for: 10m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.instance }}: the store that is being replaced does not answer"
+          runbook: docs/guides/monitoring.md#kvledgeroldstoreunavailable
 
       - alert: KvledgerTransferDoesNotEnd
         expr: max by (job, instance, engine, kind) (vllm:kvledger_oldest_job_age_seconds) > 60
@@ -122,6 +179,16 @@ groups:
           summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the loads fail"
           runbook: docs/guides/monitoring.md#kvledgerloadsfail
 
+      - alert: KvledgerSavesFail
+        expr: >-
+          sum by (job, instance, engine) (rate(vllm:kvledger_jobs_total{kind="store",result=~"failed|indeterminate|unavailable"}[10m]))
+          / sum by (job, instance, engine) (rate(vllm:kvledger_jobs_total{kind="store"}[10m])) > 0.2
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value | humanizePercentage }} of the saves fail"
+          runbook: docs/guides/monitoring.md#kvledgersavesfail
+
       - alert: KvledgerStoreFull
         expr: >-
           sum by (job, instance, engine) (rate(vllm:kvledger_objects_total{operation="put",code="NO_AVAILABLE_HANDLE"}[15m]))
@@ -131,6 +198,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: the store has no room for {{ $value | humanizePercentage }} of the new objects"
           runbook: docs/guides/monitoring.md#kvledgerstorefull
+
+      - alert: KvledgerQuotaExceeded
+        expr: >-
+          sum by (job, instance, engine) (rate(vllm:kvledger_objects_total{operation="put",code="TENANT_QUOTA_EXCEEDED"}[15m]))
+          / sum by (job, instance, engine) (rate(vllm:kvledger_objects_total{operation="put"}[15m])) > 0.5
+        for: 15m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.instance }}: the tenant's quota has no room for {{ $value | humanizePercentage }} of the new objects"
+          runbook: docs/guides/monitoring.md#kvledgerquotaexceeded
+
+      - alert: KvledgerPromptsTooLarge
+        expr: rate(vllm:kvledger_declined_total{reason="larger_than_store"}[15m]) > 0
+        for: 30m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.instance }}: prompts are larger than the store, so only their beginnings are saved"
+          runbook: docs/guides/monitoring.md#kvledgerpromptstoolarge
 
       - alert: KvledgerStoreLostCapacity
         # An idle engine repeats its last reading, so only new readings count.
@@ -143,6 +228,27 @@ groups:
         annotations:
           summary: "{{ $labels.store }}: the store has only {{ $value | humanizePercentage }} of its earlier capacity"
           runbook: docs/guides/monitoring.md#kvledgerstorelostcapacity
+
+      - alert: KvledgerRequestsBypassStore
+        expr: >-
+          sum by (job, instance, engine, fault) (rate(vllm:kvledger_faults_total{
+          fault=~"request options refused|media not named by content|request not named by its hashes"}[15m])) > 0
+        for: 30m
+        labels: { severity: info }
+        annotations:
+          summary: "{{ $labels.instance }}: some requests are neither saved nor loaded ({{ $labels.fault }})"
+          runbook: docs/guides/monitoring.md#kvledgerrequestsbypassstore
+
+      - alert: KvledgerBug
+        expr: >-
+          sum by (job, instance, engine, fault) (
+          increase(vllm:kvledger_faults_total{fault=~"bug in .*"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault=~"bug in .*"}
+          unless vllm:kvledger_faults_total{fault=~"bug in .*"} offset 1h))
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: kvledger has caught an error of its own ({{ $labels.fault }})"
+          runbook: docs/guides/monitoring.md#kvledgerbug
 
       - alert: KvledgerEngineAlone
         expr: vllm:kvledger_alone == 1

@@ -36,8 +36,9 @@ from kvledger.plugin import share_vllm_logging
 from kvledger.refusals import check_before_weights
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import check_hosts, decide_in, is_decided_here, settings_here
-from kvledger.sides import WITHOUT_STORE, Sides
+from kvledger.sides import Sides
 from kvledger.vllm_glue import compat, reach, writes
+from kvledger.without_store import leave_out_connector, snapshot_without_store
 from kvledger.worker.side import RankSide, StepResults
 
 if TYPE_CHECKING:
@@ -155,9 +156,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         check_before_weights(vllm_config, own, settings_here(own.kv_connector_extra_config, os.environ))
         model = vllm_config.model_config
         if model.is_encoder_decoder and own is vllm_config.kv_transfer_config:
-            writes.remove_connector(vllm_config)  # vLLM's scheduler would fail, even with a connector that does nothing
+            # vLLM's scheduler would fail, even with a connector that does nothing.
             cause = "vLLM allows no KV connector with an encoder-decoder model"
-            logger.warning(WITHOUT_STORE, UnsupportedError("model", model.model, cause))
+            leave_out_connector(vllm_config, UnsupportedError("model", model.model, cause))
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
@@ -183,11 +184,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     # -- scheduler side ----------------------------------------------------
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
-        if self._sides.obstacle:
-            return
-        super().bind_kv_cache_manager(kv_cache_manager)
-        self._sides.engine.bind(kv_cache_manager, self)
-        self._sides.observe_cache(self.scheduler_side, kv_cache_manager)
+        if not self._sides.obstacle:
+            super().bind_kv_cache_manager(kv_cache_manager)
+            self._sides.engine.bind(kv_cache_manager, self)
+        self._sides.end_start(kv_cache_manager)
 
     def bind_gpu_block_pool(self, gpu_block_pool: "BlockPool") -> None:
         if not self._sides.obstacle:
@@ -243,6 +243,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             side.time_loads(meta.load_seconds)
             side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             side.lose(meta.dead_kinds)
+            side.heard.of_ranks.update(meta.problems)
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
@@ -283,9 +284,9 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return side.reset(refused=not side.blocks.is_empty())
 
     def snapshot(self) -> dict[str, Any]:
-        """Figures of the scheduler side; plain values. An engine that serves without the store has only the cause."""
+        """Figures of the scheduler side; plain values. `state` and `causes` say whether the cache works."""
         if self._sides.obstacle is not None:
-            return {"without_store": str(self._sides.obstacle)}
+            return snapshot_without_store(self._sides.obstacle)
         return self.scheduler_side.snapshot()
 
     # -- rank side ---------------------------------------------------------
@@ -372,13 +373,14 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             load_seconds=results.load_seconds,
             samples=results.samples,
             nan_blocks=results.nan_blocks,
+            problems=self.rank_side.new_problems(),
         )
         self._message = news if self._message is None else self._message.aggregate(news)
 
     # -- what others see ---------------------------------------------------
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
-        side = self._sides.scheduler or self._sides.rank
+        side = self._sides.scheduler or self._sides.rank or self._sides.without_store
         figures = side.telemetry() if side is not None else None
         if not figures:
             return None

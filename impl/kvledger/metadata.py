@@ -13,6 +13,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from kvledger.cache.samples import Sample
 from kvledger.errors import ConfigError, ProtocolError, UnsupportedError
 from kvledger.keys import WITH_SECRET
+from kvledger.observe.state import RankProblems
 from kvledger.protocol import Abandoned, Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.place import Joined
 
@@ -95,6 +96,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """The answers to `StepPlan.samples`."""
     nan_blocks: tuple[tuple[int, int], ...] = ()
     """A save in which a rank has found NaN, and the position of that block."""
+    problems: tuple[RankProblems, ...] = ()
+    """Only of the ranks whose problems have changed. No rule of the protocol depends on this."""
 
     @classmethod
     def of(
@@ -106,6 +109,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         load_seconds: Iterable[tuple[int, float]] = (),
         samples: Iterable[Sample] = (),
         nan_blocks: Iterable[tuple[int, int]] = (),
+        problems: Iterable[RankProblems] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said, copies = (
@@ -126,6 +130,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple(load_seconds),
             tuple(samples),
             tuple(nan_blocks),
+            tuple(problems),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -144,6 +149,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             self.load_seconds + other.load_seconds,
             self.samples + other.samples,
             self.nan_blocks + other.nan_blocks,
+            self.problems + other.problems,
         )
 
     def reports(self) -> list[Report]:

@@ -10,8 +10,8 @@ import itertools
 import logging
 import os
 import weakref
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.clock import running_time
 from kvledger.disk.place import folder_path
 from kvledger.errors import UnsupportedError
+from kvledger.faults import Faults
 from kvledger.identity.agreement import agreed_facts
 from kvledger.identity.model import override_facts
 from kvledger.identity.namespace import build_keys, engine_facts
@@ -35,11 +36,13 @@ from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.metadata import RankHandshake
+from kvledger.observe import state
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.observe.store_watch import watch_store
+from kvledger.protocol import Result
 from kvledger.refusals import check_hits_are_right, moves_nothing
 from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
@@ -50,6 +53,8 @@ from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat, reach
 from kvledger.vllm_glue.engine import Engine, Facts
+from kvledger.vllm_glue.idle_reports import IdleReports
+from kvledger.without_store import WithoutStore, check_not_required
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.selftest import batch_bytes, check_round_trip
 from kvledger.worker.side import RankSide
@@ -65,7 +70,6 @@ INHERITS = (
     "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s, and may write its KV there. "
     "To use no files, set inherit_disk_dir to false. To keep the disk tier without this warning, name it in disk_dir"
 )
-WITHOUT_STORE = "%s. This engine serves without the store: it neither saves nor loads KV"
 RANK_CALL_LIMIT_S = 1800.0
 """A rank that gets new keys joins the store again, and may have to allocate a large segment."""
 
@@ -108,6 +112,10 @@ class Sides:
         self.attachment: LocalStore | None = None
         self.obstacle: UnsupportedError | None = None
         """Why the engine serves without the store."""
+        self.without_store: WithoutStore | None = None
+        """In the scheduler of such an engine: what it tells its operator."""
+        self._self_test = Result.DONE
+        self._idle_reports: IdleReports | None = None
         self._parts = parts
         self._vllm_config = vllm_config
         self._kv_cache_config = kv_cache_config
@@ -124,13 +132,20 @@ class Sides:
             self._number = next(number for number in itertools.count() if (owner, number) not in _OPEN)
             self._address = owner, self._number
             _OPEN[self._address] = self
-            try:
+            with self._starting():
                 self._start()
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """An obstacle takes the engine off the store. Any other error ends the connector."""
+        try:
+            try:
+                yield
             except UnsupportedError as obstacle:
                 self.leave_store(obstacle)
-            except BaseException:
-                self.close()
-                raise
+        except BaseException:
+            self.close()
+            raise
 
     def _read_settings(self) -> None:
         check_vllm(vllm.__version__)
@@ -138,7 +153,9 @@ class Sides:
         settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
         self._moves_nothing = moves_nothing(settings, transfer)
+        wants_loads = settings.enable_lookup
         self.settings = settings = without_unsafe_loads(settings, self._vllm_config)
+        self._has_lost_loads = wants_loads and not settings.enable_lookup
         self.is_child = self._check_outer_config()
         if self._is_scheduler:
             for line in settings.given():
@@ -224,6 +241,10 @@ class Sides:
                     self.register(self.rank, self._kv_caches)
         return self.handshake()
 
+    def after_start(self) -> tuple[int, frozenset[state.Problem], Result] | None:
+        """In a rank: its number, its problems, and the result of its self-test."""
+        return self.rank and (self.rank.parts.rank, self.rank.problems(), self._self_test)
+
     def handshake(self) -> RankHandshake:
         return RankHandshake(self.joined, self.keys.agreement, self.replicas)
 
@@ -237,14 +258,15 @@ class Sides:
             rank.check_replicas(self.replicas)
 
     def leave_store(self, obstacle: UnsupportedError) -> None:
-        """Serve without the store. The scheduler tells its ranks, and writes the one warning."""
+        """Serve without the store, unless `require_store` forbids that. The scheduler tells its ranks and its operator."""
+        check_not_required(self.settings, obstacle)
         # The traceback's frames would keep the engine alive.
         self.obstacle = UnsupportedError(obstacle.field, obstacle.value, obstacle.remedy, obstacle.source)
         self._close_store()
         self.rank = self.scheduler = None
         if self._is_scheduler:
             self._ask_ranks("leave_store", self.obstacle)
-            logger.warning(WITHOUT_STORE, self.obstacle)
+            self.without_store = WithoutStore(self.obstacle)
 
     # -- the parts ---------------------------------------------------------
 
@@ -297,6 +319,16 @@ class Sides:
                 attachment=self._parts.local_store,
             )
             if_failed.pop_all()
+        self._hear_of_start(self.scheduler)
+
+    def _hear_of_start(self, side: SchedulerSide) -> None:
+        # A rank tells of its late join only with its first report. The lookups know of theirs in an idle engine, too.
+        known_better = {state.NOT_JOINED} if self.settings.enable_lookup else set()
+        for rank, problems, self_test in self._ask_ranks("after_start"):
+            side.heard.last_save = max(side.heard.last_save, self_test)
+            side.heard.of_ranks[rank] = problems - known_better
+        if self._has_lost_loads:
+            side.heard.lasting.add(state.LOADS_OFF)
 
     def _make_rank(self) -> RankSide:
         parts = self._parts
@@ -317,21 +349,35 @@ class Sides:
         """For each stored cache group, how many ranks count as copies."""
         return tuple(group.replicas for group in self._plan.groups)
 
-    def observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
-        """Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
+    def end_start(self, manager: "KVCacheManager") -> None:
+        """The scheduler's last step at start. Only vLLM's cache manager tells whether anybody reads statistics and KV events."""
+        side = self.scheduler
+        if side is not None:
+            self._observe_cache(side, manager)
+            with self._lines.once():
+                _say_state(side)
+        if compat.collects_stats(manager):
+            self.exporter.start(side.observer.faults if side is not None else Faults("scheduler"))
+            if self._idle_reports is None:
+                self._idle_reports = self.engine.report_while_idle(self._last_event)
+
+    def _last_event(self) -> object:
+        side = self.scheduler
+        return side is not None and (side.confirmed.marks.last_step, side.problems())
+
+    def _observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
         observer, settings = side.observer, self.settings
         side.meter.on = compat.collects_stats(manager)
         if side.meter.on and observer.store is None:
             usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
             store = watch_store(settings, self.attachment, usages)
             observer.collect_stats(manager, store, asks_for_disks=settings.has_disks)
-            self.exporter.start(observer.faults)
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan, local=settings.local_kv_events)
 
     def register(self, side: RankSide, kv_caches: dict[str, torch.Tensor]) -> None:
         self._kv_caches = kv_caches
-        try:
+        with self._starting():
             if self._plan.groups:
                 ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
@@ -340,23 +386,23 @@ class Sides:
                 register_caches(side, kv_caches, self._vllm_config, self._plan, floats)
                 # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
                 if self._parts.self_tests and side.threads is not None and side.reaches_store():
-                    check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol)
-        except UnsupportedError as obstacle:
-            self.leave_store(obstacle)
-        except BaseException:
-            self.close()
-            raise
+                    check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol, note=self._note_test)
+
+    def _note_test(self, result: Result) -> None:
+        self._self_test = result
 
     def close(self) -> None:
         """End threads and clients, within a time limit. Safe on a half-built object, and when called twice."""
         self._lines.close()
+        if self._idle_reports is not None:
+            self._idle_reports.close()
+        self.exporter.close()
         self._close_store()
         if _OPEN.get(self._address) is self:
             del _OPEN[self._address]
 
     def _close_store(self) -> None:
         self._kv_caches = None
-        self.exporter.close()
         if self.rank is not None:
             self.rank.close()
         if self.scheduler is not None:
@@ -364,6 +410,14 @@ class Sides:
         if self.attachment is not None:
             self.attachment.release()
             self.attachment = None
+
+
+def _say_state(side: SchedulerSide) -> None:
+    """The last line of a start."""
+    if problems := side.problems():
+        logger.warning("kvledger: the cache is %s. The store %s", state.describe(problems), side.store_size)
+    else:
+        logger.info("kvledger: the store is ready, and %s", side.store_size)
 
 
 def _server_id(vllm_config: "VllmConfig") -> str:

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Mapping
 
 from kvledger.clock import real_time
-from kvledger.observe.metrics import METRICS, SEPARATOR, Metric, Type
+from kvledger.observe.metrics import INFO, METRICS, SEPARATOR, STATE, Metric, Type
 
 INTERVAL_S = 1.0
 """Shortest time between two answers of a side that is busy; well below the interval in which Prometheus asks."""
@@ -22,6 +22,11 @@ Figures = dict[str, Value]
 def type_of(series: str) -> Type:
     """The type of a series' metric."""
     return METRICS[series.partition(SEPARATOR)[0]].type
+
+
+def is_label_only(series: str) -> bool:
+    """Whether the series says all with its labels, so that the value 0 ends it."""
+    return series.startswith((INFO.series(""), STATE.series("")))
 
 
 def merge(into: Figures, later: Mapping[str, Value]) -> None:

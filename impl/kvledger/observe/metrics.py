@@ -58,6 +58,13 @@ def _metric(kind: Type, name: str, text: str, *labels: str) -> Metric:
 
 # -- scheduler side: what the engine holds and waits for -------------------------
 
+STATE = _metric(
+    Type.GAUGE,
+    "state",
+    "1 for the state of the engine's cache: ok, limited, broken or off. Each present cause has its own series",
+    "state",
+    "cause",
+)
 INFO = _metric(
     Type.GAUGE,
     "info",
@@ -233,7 +240,7 @@ LANE_UP = _metric(
 BREAKER_OPEN = _metric(
     Type.GAUGE,
     "breaker_open",
-    "1 while the circuit breaker is open, so that the engine treats the store as unavailable for these calls",
+    "1 while the circuit breaker is open, so that the engine treats the store or the tier as unavailable for these calls",
     "rank",
     "breaker",
 )

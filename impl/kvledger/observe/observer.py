@@ -213,21 +213,7 @@ class Observer:
 
     def snapshot(self) -> dict[str, Any]:
         """Figures for the demo and tests; plain values."""
-        ledger = self._ledger.snapshot()
-        return {
-            "blocks_pinned": ledger.pins.blocks,
-            "blocks_pinned_max": ledger.pins.blocks_max,
-            "max_pinned": ledger.pins.max_blocks,
-            "open_jobs": ledger.open_jobs,
-            "generations": ledger.generations,
-            "mute": self._ledger.mute,
-            "store_jobs": ledger.settled[Kind.STORE.value],
-            "load_jobs": ledger.settled[Kind.LOAD.value],
-            "declined": ledger.declined,
-            "hit_tokens": self._hit_tokens,
-            "loads_accepted": self._loads,
-            "faults": self.faults.counts(),
-        }
+        return figures_of(self._ledger, self._hit_tokens, self._loads, self.faults.counts())
 
     def telemetry(self, of_lookups: Mapping[str, float], hits_declined: int, now: float) -> Figures:
         """The figures that have changed since the last call."""
@@ -245,6 +231,25 @@ class Observer:
             self.store.close()
         if self._recorder is not None:
             self._recorder.close()
+
+
+def figures_of(ledger: Ledger, hit_tokens: int, loads: int, faults: dict[str, int]) -> dict[str, Any]:
+    """The observer's part of the connector's `snapshot()`."""
+    counts = ledger.snapshot()
+    return {
+        "blocks_pinned": counts.pins.blocks,
+        "blocks_pinned_max": counts.pins.blocks_max,
+        "max_pinned": counts.pins.max_blocks,
+        "open_jobs": counts.open_jobs,
+        "generations": counts.generations,
+        "mute": ledger.mute,
+        "store_jobs": counts.settled[Kind.STORE.value],
+        "load_jobs": counts.settled[Kind.LOAD.value],
+        "declined": counts.declined,
+        "hit_tokens": hit_tokens,
+        "loads_accepted": loads,
+        "faults": faults,
+    }
 
 
 def _fields(job: Job | None) -> dict[str, Any]:

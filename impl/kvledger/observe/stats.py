@@ -1,14 +1,14 @@
 """kvledger's figures in vLLM's own classes: how they travel to the front end, what Prometheus and the log make of them."""
 
-import os
 import time
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
 from kvledger.observe import metrics
-from kvledger.observe.meter import merge, type_of
+from kvledger.observe.meter import is_label_only, merge, type_of
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
+from kvledger.observe.shared_folder import GAUGE_MODE, remove_gauges_of_ended_processes, shared_folder
 from kvledger.times import STORE_READING_FRESH_S
 
 TOLD: dict[str, tuple[Metric, str | tuple[str, ...], int]] = {
@@ -85,6 +85,7 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
+        remove_gauges_of_ended_processes()
         self._families = {name: self._register(metric) for name, metric in METRICS.items()}
         self._series: dict[tuple[int, str], Any] = {}
 
@@ -95,7 +96,7 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             "labelnames": [*self._labelnames, *metric.labels],
         }
         if metric.type is Type.GAUGE:
-            return self._gauge_cls(**described, multiprocess_mode="mostrecent")
+            return self._gauge_cls(**described, multiprocess_mode=GAUGE_MODE)
         if metric.type is Type.COUNTER:
             return self._counter_cls(**described)
         return self._histogram_cls(**described, buckets=list(SECONDS))
@@ -106,19 +107,25 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             match type_of(name):
                 case Type.GAUGE:
                     series.set(value)
-                    if not value and name.startswith(metrics.INFO.series("")):
-                        self._drop_info(engine_idx, name)
+                    if not value and is_label_only(name):
+                        self._drop(engine_idx, name)
                 case Type.COUNTER:
                     series.inc(value)
                 case Type.HISTOGRAM:
                     for one in value:
                         series.observe(one)
 
-    def _drop_info(self, engine_idx: int, name: str) -> None:
-        """A training loop has a new series for each update. Under Ray, or with several API servers, old series stay at 0."""
+    def drop_gauges(self, engine_idx: int) -> None:
+        """The engine has ended."""
+        for engine, name in list(self._series):
+            if engine == engine_idx and type_of(name) is Type.GAUGE:
+                self._drop(engine, name)
+
+    def _drop(self, engine_idx: int, name: str) -> None:
+        """Under Ray, or with several API servers, no series can be removed, so it keeps its last value."""
         del self._series[engine_idx, name]
         family, *labels = name.split(SEPARATOR)
-        if hasattr(self._families[family], "remove") and "PROMETHEUS_MULTIPROC_DIR" not in os.environ:
+        if hasattr(self._families[family], "remove") and shared_folder() is None:
             self._families[family].remove(*self.per_engine_labelvalues[engine_idx], *labels)
 
     def _make_series(self, engine_idx: int, name: str) -> Any:

@@ -1,7 +1,8 @@
-"""How large a store an engine needs, and the start line that compares the store with the engine's own cache."""
+"""How large a store an engine needs, and how the store compares with the engine's own cache."""
 
 import logging
 import math
+from typing import NamedTuple
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.mooncake.host.memory import GIB, grown_size, shared_in_use
@@ -15,6 +16,10 @@ USABLE = 0.78
 USABLE_ON_DISK = 0.93
 ENOUGH = 3
 """A smaller store holds mostly the blocks that the engine still has itself."""
+_TOO_SMALL = (
+    "kvledger: the store holds about %s tokens, and this engine's cache %s, "
+    "so the store adds few hits between restarts; %s"
+)
 
 
 def wanted_bytes(plan: GroupPlan) -> int:
@@ -22,43 +27,42 @@ def wanted_bytes(plan: GroupPlan) -> int:
     return GIB * math.ceil(ENOUGH * plan.num_blocks * plan.stored_bytes / USABLE / GIB)
 
 
-def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> float:
-    """Returns the bytes of the store's memory, or 0 if they are unknown. Waits at most a few seconds.
+class StoreSize(NamedTuple):
+    """`memory_bytes` is 0 if the size is unknown. `text` is for the start line, and continues "The store"."""
+
+    memory_bytes: float
+    text: str
+
+
+def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> StoreSize:
+    """Measures the store in tokens, and warns if it is too small. Waits at most a few seconds.
 
     `local_bytes` is the memory of the local store, if the engine uses that store.
     """
     tiers = {"memory": float(local_bytes)} if local_bytes else capacities(settings)
-    capacity = tiers.get("memory", 0)
-    _say(settings, plan, local_bytes, capacity, disk_bytes or tiers.get("disk", 0))
-    return capacity
+    capacity, disk_bytes = tiers.get("memory", 0), disk_bytes or tiers.get("disk", 0)
+    if not plan.stored_bytes or not plan.groups:
+        return StoreSize(capacity, "gets no KV from this engine, which neither saves nor loads")
 
-
-def _say(settings: Settings, plan: GroupPlan, local_bytes: int | None, capacity: float, disk_bytes: float) -> None:
     has_disk = settings.has_disks or settings.disk_dir is not None
-    block_bytes = plan.stored_bytes
-    if not block_bytes or not plan.groups:
-        return
     own = plan.end(plan.num_blocks)
     wanted = wanted_bytes(plan) // GIB
-    remedy = (
-        _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=settings.has_auto_size)
-        if local_bytes
-        else f"give the store {wanted} GiB for each such engine (global_segment_size of its memory owners)"
-    )
-    if not capacity:
-        logger.info(
-            "kvledger: this engine's cache holds %s tokens, and the store's size is unknown; %s", f"{own:,}", remedy
-        )
-        return
-    held = plan.end(int(USABLE * capacity / block_bytes))
-    line = f"the store of {capacity / GIB:.3g} GiB holds about {held:,} tokens, and this engine's cache {own:,}"
-    if disk_bytes:  # the disk also has what is in memory
-        held = max(held, on_disk := plan.end(int(USABLE_ON_DISK * disk_bytes / block_bytes)))
-        line += f"; the store's disk of {disk_bytes / GIB:.4g} GiB holds about {on_disk:,}"
-    if capacity >= wanted * GIB or held >= ENOUGH * own or (has_disk and not disk_bytes):
-        logger.info("kvledger: %s", line)
+    if local_bytes:
+        remedy = _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=settings.has_auto_size)
     else:
-        logger.warning("kvledger: %s, so the store adds few hits between restarts; %s", line, remedy)
+        remedy = f"give the store {wanted} GiB for each such engine (global_segment_size of its storage nodes)"
+    if not capacity:
+        return StoreSize(0, f"has an unknown size. This engine's own cache holds {own:,} tokens, so {remedy}")
+
+    held = plan.end(int(USABLE * capacity / plan.stored_bytes))
+    text = f"holds about {held:,} tokens in {capacity / GIB:.3g} GiB of memory"
+    if disk_bytes:
+        on_disk = plan.end(int(USABLE_ON_DISK * disk_bytes / plan.stored_bytes))
+        text += f" and about {on_disk:,} in {disk_bytes / GIB:.4g} GiB of disk"
+        held = max(held, on_disk)  # the disk also has what is in memory
+    if capacity < wanted * GIB and held < ENOUGH * own and (disk_bytes or not has_disk):
+        logger.warning(_TOO_SMALL, f"{held:,}", f"{own:,}", remedy)
+    return StoreSize(capacity, f"{text}. This engine's own cache holds {own:,} tokens")
 
 
 def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool, is_auto: bool) -> str:

@@ -65,7 +65,7 @@ def make_scheduler_side(
         if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
-    memory_bytes = say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
+    size = say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
@@ -107,7 +107,8 @@ def make_scheduler_side(
         read_space=partial(space_of, settings, attachment),
         tells_of_space=tells_of_space,
         prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
-        limiting_bytes=memory_bytes if limits_saves else 0,
+        limiting_bytes=size.memory_bytes if limits_saves else 0,
+        size=size.text,
     )
     build = SchedulerSide if side_class is SchedulerSide else partial(build_subclass, side_class, vllm_config)
     return build(

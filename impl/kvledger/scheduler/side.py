@@ -17,6 +17,7 @@ from kvledger.cache.samples import Sample
 from kvledger.clock import real_time
 from kvledger.identity.rank_calls import may_discard_kv, name_of
 from kvledger.keys import KeySpace
+from kvledger.observe import state as cache_state
 from kvledger.observe.meter import Figures, Meter
 from kvledger.observe.sharing import Sharing
 from kvledger.observe.trace import TraceRecorder
@@ -45,6 +46,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.problems import HeardProblems
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.saves import Handed, Saves
@@ -135,6 +137,8 @@ class SchedulerSide(OldSchedulerCalls):
         self.observer = context.observer
         self._contained = context.faults.contained
         self.sharing = Sharing(keys, engine.facts.hash_algorithm)
+        self.heard = HeardProblems()
+        self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)
         self._copy_check = CopyCheck(plan, keys.group_of)
         asked = None if lookups is None else RequestLookups(context, lookups, recheck_s)
@@ -145,6 +149,7 @@ class SchedulerSide(OldSchedulerCalls):
         if context.writes_back:
             self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
         store = store or Store()
+        self.store_size = store.size
         # Write-back saves a prompt's end first, and vLLM's cache still has the beginning.
         self.save_limit = SaveLimit(context, 0 if context.writes_back else store.limiting_bytes, store.read_space)
         self._saves = Saves(
@@ -453,6 +458,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._copy_check.answer(samples)
         if self._copy_check.difference and not known_before:
             self._never = frozenset(Kind)
+            self.heard.lasting.add(cache_state.RANKS_DIFFER)
             meaning = (
                 f"{self._copy_check.difference}, although vLLM's configuration makes them copies. This engine has "
                 "stored nothing of that group, and neither stores nor loads any more. Restart it with "
@@ -523,6 +529,8 @@ class SchedulerSide(OldSchedulerCalls):
             if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
                 self._forget(old, self._clock(), ())
             return
+        if settled.result is not Result.DROPPED:
+            self.heard.last_save = settled.result
         self._upkeep.saved(settled, self._admissions.get(settled.request_id))
         self._hits.saved(settled.job)
         if removed := self._saves.settle(settled):
@@ -538,6 +546,7 @@ class SchedulerSide(OldSchedulerCalls):
         for kind in sorted(kinds - self._never, key=str):
             meaning = "a rank cannot run them any more, see its log; restart vLLM"
             self.observer.faults.record(f"no more {kind.value} jobs", meaning, level=logging.ERROR)
+            self.heard.lasting.add(cache_state.THREAD_DOWN)
         self._never |= kinds
 
     # -- end a request -----------------------------------------------------
@@ -660,11 +669,25 @@ class SchedulerSide(OldSchedulerCalls):
         marks = self.confirmed.marks.view()
         return SideView(self._ledger.view(), self._hits.waiting(), len(self._admissions), saving, marks)
 
+    def problems(self) -> set[cache_state.Problem]:
+        """All that keeps the cache from working fully now."""
+        problems = self.heard.present()
+        problems.update(problem for tier in self.tiers if (problem := tier.problem(writes=False)))
+        if self._lookups is not None:
+            problems |= self._lookups.problems()
+        if cache_state.NOT_JOINED in problems:  # this explains why saves find the store unavailable
+            problems.discard(cache_state.UNAVAILABLE)
+        if self._ledger.mute:
+            problems.add(cache_state.MUTED)
+        if self.sharing.is_alone(private=self._weights.epochs.alone):
+            problems.add(cache_state.ISOLATED)
+        return problems
+
     def snapshot(self) -> dict[str, Any]:
         never = sorted(kind.value for kind in self._never)
         own = {"never": never, "loads_declined": self._hits.declined, "namespace": self.keys.namespace}
         lookups = self._lookups.snapshot() if self._lookups is not None else {}
-        return self.observer.snapshot() | own | {"lookups": lookups}
+        return self.observer.snapshot() | own | {"lookups": lookups} | cache_state.for_snapshot(self.problems())
 
     def telemetry(self) -> Figures:
         """News for vLLM's stats; empty in most steps. vLLM asks once at the end of each step."""
@@ -674,6 +697,7 @@ class SchedulerSide(OldSchedulerCalls):
         with self._contained("metrics, events or recording"):
             of_lookups = self._lookups.readings() if self._lookups is not None else {}
             figures = self.observer.telemetry(of_lookups, self._hits.declined, self._clock())
+            figures |= self._state_gauge.news(self.problems())
             return figures | self.sharing.news(self._ledger.epoch, private=self._weights.epochs.alone)
         return {}
 

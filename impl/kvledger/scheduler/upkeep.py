@@ -44,6 +44,8 @@ class Store(NamedTuple):
     prefetch_blocks: int = 0
     limiting_bytes: float = 0
     """For `SaveLimit`: the size of the memory at the engine's start, or 0 if no save shall be limited."""
+    size: str = ""
+    """For the start line: how many tokens the store holds."""
 
 
 class Upkeep:

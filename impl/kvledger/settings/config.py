@@ -62,6 +62,12 @@ class Settings:
         "Lets the engine start while its master is down and join the store later. It has no effect with direct "
         "transfers.",
     )
+    require_store: bool = _setting(
+        False,
+        config_values.flag,
+        "Makes the engine refuse to start if it would otherwise serve without the store, for example because kvledger "
+        "cannot identify the model. It overrides `start_without_store`.",
+    )
     metadata_server: str = _setting(
         config_values.P2P_HANDSHAKE,
         config_values.metadata_server,
@@ -559,7 +565,8 @@ class Settings:
     @property
     def may_join_late(self) -> bool:
         """Direct transfers need their self-test on the KV blocks, which cannot run beside requests."""
-        return self.start_without_store and not self.uses_local_store and not self.is_direct
+        is_wanted = self.start_without_store and not self.require_store
+        return is_wanted and not self.uses_local_store and not self.is_direct
 
     def folder(self) -> Folder | None:
         """The disk tier, if `disk_dir` is set. Does not touch the disk."""

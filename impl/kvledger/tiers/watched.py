@@ -12,7 +12,7 @@ from kvledger.errors import KvledgerError
 from kvledger.faults import Faults
 from kvledger.health import Health
 from kvledger.mooncake.answers import answer_name
-from kvledger.observe import metrics
+from kvledger.observe import metrics, state
 from kvledger.observe.meter import Meter
 from kvledger.settings.config import Settings
 from kvledger.silence import Silence
@@ -76,6 +76,22 @@ class WatchedTier:
     def close(self, timeout_s: float) -> None:
         self._ended.set()
         self.tier.close(0.0 if self.health.is_away else timeout_s)
+
+    def problem(self, *, writes: bool) -> state.Problem | None:
+        """What this process knows against the tier. Only a process that `writes` ever tries again to open the tier."""
+        name = self.tier.name
+        if not self.health.is_up(f"{name} lookup"):
+            return state.of_tier(name, "unavailable")
+        if not (writes and self.tier.is_disk):
+            return None
+        if self._warnings is None or self.breakers()[f"{name} write"]:
+            return state.of_tier(name, "unwritable")
+        return None if self.tier.is_writable else state.of_tier(name, "read only")
+
+    def breakers(self) -> dict[str, bool]:
+        """For the gauge `breaker_open`."""
+        kind = f"{self.tier.name} write"
+        return {kind: not self._writes.is_up(kind)} if self.tier.is_disk else {}
 
     # -- lookups, from one thread ----------------------------------------------
 

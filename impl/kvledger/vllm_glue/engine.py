@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvledger.vllm_glue import patches, reach
 from kvledger.vllm_glue.empty_steps import EmptySteps, has_own_process
+from kvledger.vllm_glue.idle_reports import IdleReports
 from kvledger.vllm_glue.patches import Events, StoppedQueue
 
 if TYPE_CHECKING:
@@ -179,6 +180,14 @@ class Engine:
         """Run `question(worker, *arguments)` in each rank, after the steps in flight (contract G39)."""
         answers: list[T] = self._core().model_executor.collective_rpc(question, timeout_s, arguments)
         return answers
+
+    def report_while_idle(self, last_event: Callable[[], object]) -> IdleReports | None:
+        """None for an engine inside the calling program, which runs only when the program calls it."""
+        if not self.has_own_process:
+            return None
+        reports = IdleReports(self._core(), last_event)
+        reports.start()
+        return reports
 
     def is_paused(self) -> bool:
         """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""

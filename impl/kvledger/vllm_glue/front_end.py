@@ -131,3 +131,21 @@ def _mark_requests(mark_of: Callable[[Sequence[str]], str], header: str) -> None
         return request
 
     InputProcessor.process_inputs = process_inputs
+
+
+@functools.cache
+def on_metrics_without_connector(build: Callable[..., Any]) -> None:
+    """Call `build` in place of a connector's `build_prom_metrics`, for each engine that has no connector."""
+    from prometheus_client import Counter, Gauge, Histogram
+    from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorProm
+
+    initialize = KVConnectorProm.__init__
+
+    @functools.wraps(initialize)
+    def initialize_and_build(self: Any, vllm_config: Any, *labels: Any) -> None:
+        initialize(self, vllm_config, *labels)
+        if vllm_config.kv_transfer_config is None:
+            types = {Gauge: self._gauge_cls, Counter: self._counter_cls, Histogram: self._histogram_cls}
+            self.prom_metrics = build(vllm_config, types, *labels)
+
+    KVConnectorProm.__init__ = initialize_and_build

@@ -18,6 +18,7 @@ from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
 from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
+from kvledger.protocol import Result
 from kvledger.settings.config import Settings
 from kvledger.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
 from kvledger.worker.fence import record_fence
@@ -46,12 +47,17 @@ def batch_bytes(settings: Settings, ranks: int) -> int:
 
 
 def check_round_trip(
-    threads: TransferThreads, most_bytes: int, protocol: str, timeout_s: float = BLOCK_TEST_TIMEOUT_S
+    threads: TransferThreads,
+    most_bytes: int,
+    protocol: str,
+    timeout_s: float = BLOCK_TEST_TIMEOUT_S,
+    *,
+    note: Callable[[Result], None] = lambda _: None,
 ) -> int:
     """Store, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
 
     Returns how many blocks came back. A store may refuse or evict the objects, and the GPU may have no memory for a copy.
-    Both cost only hits, so the rank starts.
+    Both cost only hits, so the rank starts. `note` hears if the store has refused a group's puts, or if some of them have failed.
     Each group has `timeout_s`, because each group repeats its puts while an owner is unreachable.
 
     Raises:
@@ -72,7 +78,7 @@ def check_round_trip(
     for layout in layouts:
         deadline = running_time() + timeout_s
         try:
-            blocks += _RoundTrip(threads, layout, protocol, deadline).run(most_bytes // len(layouts))
+            blocks += _RoundTrip(threads, layout, protocol, deadline, note).run(most_bytes // len(layouts))
         except RuntimeError as error:
             if not _is_out_of_memory(error):
                 raise
@@ -98,7 +104,15 @@ def _slot(area: StagingArea, most: int) -> Iterator[Slot]:
 class _RoundTrip:
     """The test of one cache group. Row i of every tensor and slot belongs to block `_blocks[i]` and key `_keys[i]`."""
 
-    def __init__(self, threads: TransferThreads, layout: CacheLayout, protocol: str, deadline: float) -> None:
+    def __init__(
+        self,
+        threads: TransferThreads,
+        layout: CacheLayout,
+        protocol: str,
+        deadline: float,
+        note: Callable[[Result], None],
+    ) -> None:
+        self._note = note
         self._threads = threads
         self._context = threads.save.context
         self._direct = threads.loads[0].touches_blocks
@@ -178,6 +192,9 @@ class _RoundTrip:
                 self._context.objects.rank,
                 UNREACHABLE,
             )
+            self._note(Result.FAILED)
+        elif all(map(is_no_space, codes)):
+            self._note(Result.REFUSED)
         return [row for row, code in enumerate(codes) if code == 0]
 
     def _put(self, slot: Slot) -> list[int]:

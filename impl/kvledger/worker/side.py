@@ -18,7 +18,7 @@ from kvledger.cache.samples import LayerSample, Sample
 from kvledger.clock import real_time
 from kvledger.errors import SetupError
 from kvledger.mooncake.client import HEALTHY
-from kvledger.observe import metrics, readings
+from kvledger.observe import metrics, readings, state
 from kvledger.observe.meter import Figures
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankSnapshot, RankView, Report, StepPlan
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
@@ -112,6 +112,7 @@ class RankSide:
         self._load_ended_at = -math.inf
         self._given_up: set[int] = set()
         self._results = StepResults()
+        self._told_problems: frozenset[state.Problem] | None = None
         self._closed = False
 
     # -- start -------------------------------------------------------------
@@ -429,6 +430,22 @@ class RankSide:
     def _threads_alive(self) -> dict[str, bool]:
         return {thread.name: thread.alive for thread in self._threads.current()}
 
+    def problems(self) -> frozenset[state.Problem]:
+        """What limits the cache, as far as this rank knows."""
+        problems = {problem for tier in self.parts.watched_tiers if (problem := tier.problem(writes=True))}
+        if not self.parts.client.has_joined():
+            problems.add(state.NOT_JOINED)
+        elif any(self._threads.breakers().values()):
+            problems.add(state.UNAVAILABLE)
+        if not all(thread.alive for thread in self._threads.current()):
+            problems.add(state.THREAD_DOWN)
+        return frozenset(problems)
+
+    def new_problems(self) -> list[state.RankProblems]:
+        """For `LedgerWorkerMetadata.problems`. Empty unless they have changed since the last call."""
+        before, self._told_problems = self._told_problems, self.problems()
+        return [] if before == self._told_problems else [(self._rank, self._told_problems)]
+
     def telemetry(self) -> Figures:
         """What vLLM's stats have not heard yet (vLLM hook `get_kv_connector_stats`, after `collect`); mostly nothing."""
         if not (self.meter.on and self.meter.is_due(busy=bool(self._unreported) and not self._ledger.is_idle())):
@@ -440,7 +457,10 @@ class RankSide:
     def _figures(self) -> Figures:
         rank = str(self._rank)
         figures = readings.of_jobs(rank, self._ledger.census())
-        figures |= readings.of_threads(rank, self._faults, self._threads.breakers(), self._threads_alive())
+        breakers = self._threads.breakers()
+        for tier in self.parts.watched_tiers:
+            breakers |= tier.breakers()
+        figures |= readings.of_threads(rank, self._faults, breakers, self._threads_alive())
         figures[metrics.STORE_JOINED.series(rank)] = self.parts.client.has_joined()
         if self.threads is not None:
             figures[metrics.QUARANTINED.series(rank, "staging")] = self.threads.quarantined_rows()

@@ -21,7 +21,7 @@ def test_a_name_says_what_is_counted_and_in_which_unit(metric):
 def test_labels_are_few_and_none_is_a_request_or_a_key():
     allowed = {"kind", "result", "reason", "rank", "state", "operation", "code", "lane", "breaker", "fault", "memory"}
     used = {label for metric in METRICS.values() if metric is not metrics.INFO for label in metric.labels}
-    assert used == allowed | {"source", "store", "tier", "content"}
+    assert used == allowed | {"source", "store", "tier", "content", "cause"}
 
 
 def test_the_log_adds_up_over_ranks_and_leaves_out_what_did_not_happen():

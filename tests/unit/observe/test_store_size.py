@@ -1,6 +1,5 @@
 """The start line about the store's size."""
 
-import logging
 import re
 
 import pytest
@@ -17,21 +16,21 @@ PLAN = GroupPlan(
 
 
 @pytest.mark.parametrize(
-    ("gibibytes", "level", "says"),
+    ("gibibytes", "text", "warning"),
     [
-        (4, logging.WARNING, "holds about 25,552 tokens, and this engine's cache 320,000"),
-        (4, logging.WARNING, "kvledger store resize 151GiB"),
-        (151, logging.INFO, "the store of 151 GiB holds about 964,848 tokens"),
-        (0, logging.INFO, "the store's size is unknown; give the store 151 GiB"),
+        (4, "holds about 25,552 tokens in 4 GiB", "holds about 25,552 tokens, and this engine's cache 320,000"),
+        (4, "own cache holds 320,000 tokens", "kvledger store resize 151GiB"),
+        (151, "holds about 964,848 tokens in 151 GiB", ""),
+        (0, "has an unknown size. This engine's own cache holds 320,000 tokens, so give the store 151 GiB", ""),
     ],
 )
-def test_one_line_compares_store_and_cache_and_the_advised_size_is_enough(gibibytes, level, says, caplog, monkeypatch):
+def test_the_store_is_compared_with_the_cache_and_the_advised_size_is_enough(
+    gibibytes, text, warning, caplog, monkeypatch
+):
     monkeypatch.setattr(memory, "memory_available", lambda: 1 << 40)
-    caplog.set_level(logging.INFO)
-    say_store_size(load_settings({}, {}), PLAN, gibibytes << 30)
-    (record,) = caplog.records
-    assert record.levelno == level
-    assert says in record.getMessage()
+    assert text in say_store_size(load_settings({}, {}), PLAN, gibibytes << 30).text
+    assert len(caplog.records) == bool(warning)
+    assert warning in caplog.text
 
 
 @pytest.mark.parametrize("left", [1, 3.5, 12, 100])
@@ -46,7 +45,6 @@ def test_the_advised_size_fits_beside_the_engine_or_the_advice_is_a_disk(left, c
 
 
 def test_a_disk_counts(caplog):
-    caplog.set_level(logging.INFO)
-    say_store_size(load_settings({"disk_dir": "/disk"}, {}), PLAN, 4 << 30, 200 << 30)
-    (record,) = caplog.records
-    assert (record.levelno, "disk of 200 GiB holds about 1,523,712" in record.getMessage()) == (logging.INFO, True)
+    size = say_store_size(load_settings({"disk_dir": "/disk"}, {}), PLAN, 4 << 30, 200 << 30)
+    assert "and about 1,523,712 in 200 GiB of disk" in size.text
+    assert not caplog.records

@@ -83,6 +83,8 @@ class MetricsPage:
         self._metrics = LedgerPromMetrics(vllm_config, types, ["model_name", "engine"], self._labels)
         self._model_name = vllm_config.model_config.served_model_name
         self._engines: set[socket.socket] = set()
+        self._speaker_of: dict[int, socket.socket] = {}
+        self._lock = threading.Lock()
         with contextlib.ExitStack() as on_failure:
             for_engines = on_failure.enter_context(_Server(socket.AF_UNIX, socket_name, self._receive))
             for_scrapes = self._listen(host, port)
@@ -115,14 +117,20 @@ class MetricsPage:
         if not is_same_user(connection):
             return
         self._engines.add(connection)
+        engine = None
         try:
             with connection.makefile("rb") as lines:
                 for line in lines:
                     engine, figures = json.loads(line)
-                    self._labels[engine] = [self._model_name, str(engine)]
-                    self._metrics.observe(figures, engine)
+                    with self._lock:
+                        self._speaker_of[engine] = connection
+                        self._labels[engine] = [self._model_name, str(engine)]
+                        self._metrics.observe(figures, engine)
         finally:
             self._engines.discard(connection)
+            with self._lock:
+                if engine is not None and self._speaker_of[engine] is connection:  # else it has connected anew
+                    self._metrics.drop_gauges(engine)
 
     def close(self) -> None:
         for server in self._servers:
