@@ -7,32 +7,36 @@ import urllib.request
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from prometheus_client import Metric as MetricFamily
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 from rich.table import Table
 
 from kvledger.cli.units import duration
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.master_http import join_address
-from kvledger.observe import metrics
+from kvledger.observe import metrics, under_ray
 from kvledger.observe.export.address import port_beside
-from kvledger.observe.metrics import Metric
+from kvledger.observe.metrics import Metric, Type
 from kvledger.settings.place import is_loopback
 
 TIMEOUT_S = 10.0
 Samples = dict[str, dict[str, float]]
 """Values by engine, and then by metric with its last label: what several ranks or threads say is added up.
 
-`info` has one entry for each of its labels, as NAME=VALUE. The two counters of vLLM stand under their own names.
+`info` has one entry for each of its labels, as NAME=VALUE. Faults count under their own label and under the empty one.
+The counters of vLLM stand under their own names.
 """
 PROMPT_TOKENS = "vllm:prompt_tokens_total"
 CACHED_TOKENS = "vllm:prompt_tokens_cached_total"
 """The sum of the requests' `cached_tokens`. kvledger's own counters would count a preempted request again."""
+TOKENS_BY_SOURCE = "vllm:prompt_tokens_by_source_total"
+FROM_CONNECTORS = "external_kv_transfer"
+"""The source of the cached tokens that any connector has delivered. `Samples` has no other source."""
 
 WAITING = (
     "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
     "without kvledger, or with --disable-log-stats. With vLLM's Rust front end, name the address of the metrics that the "
-    "server's log shows."
+    "server's log shows. With Ray Serve, name the metrics port of a node that runs a replica."
 )
 MIB, GIB = 1 << 20, 1 << 30
 
@@ -74,10 +78,14 @@ class Look:
         used, capacity = self.value(metrics.STORE_USED, tier), self.value(metrics.STORE_CAPACITY, tier)
         return f"{used / capacity:.1%} of {capacity / GIB:,.2f} GiB" if capacity else f"{used / GIB:,.2f} GiB"
 
+    def disk_faults(self) -> float:
+        kinds = (metrics.FAULTS.series("disk "), metrics.FAULTS.series("read_file "))
+        return sum(count for series, count in self.now.items() if series.startswith(kinds))
+
     def has_disk(self) -> bool:
-        """A master without disks reports zeros. A disk that hangs reports no size, but its earlier hits still count."""
+        """A master without disks reports zeros. A disk that fails may report no size, and show only by its hits or faults."""
         size = self.value(metrics.STORE_CAPACITY, "disk") or self.value(metrics.STORE_USED, "disk")
-        return bool(size or self.value(metrics.HIT_TOKENS, metrics.DISK))
+        return bool(size or self.value(metrics.HIT_TOKENS, metrics.DISK) or self.disk_faults())
 
     def has_states(self) -> bool:
         """No metric names the kind of model, so a hybrid model shows only by what it has saved or superseded."""
@@ -129,6 +137,7 @@ def rows(look: Look) -> dict[str, str | None]:
         "whole store: memory used": look.fullness("memory"),
         "whole store: MiB/s evicted": look.if_known(metrics.STORE_EVICTS, lambda rate: f"{rate / MIB:,.1f}"),
         "whole store: as of": look.if_known(metrics.STORE_READ_AT, lambda at: f"{max(0, time.time() - at):,.0f} s ago"),
+        "disk tier: faults": _only_if(look.disk_faults() > 0, f"{look.disk_faults():,.0f} (see the log)"),
         "disk tier: space used": _only_if(disk, look.fullness("disk")),
         "disk tier: idle time until eviction": _only_if(disk, look.if_known(metrics.DISK_EVICTED_AGE, duration)),
         "disk tier: TB written a day": _only_if(
@@ -139,10 +148,17 @@ def rows(look: Look) -> dict[str, str | None]:
 
 def _hit_rate(*engines: dict[str, float]) -> str:
     """The share of prompt tokens without prefill, since the start of these engines."""
-    counted = [values for values in engines if CACHED_TOKENS in values]
-    total = sum(values.get(PROMPT_TOKENS, 0.0) for values in counted)
-    cached = sum(values[CACHED_TOKENS] for values in counted)
+    if any(map(_has_other_connector, engines)):
+        return "- (another connector delivers KV)"
+    total = sum(values.get(PROMPT_TOKENS, 0.0) for values in engines)
+    cached = sum(values.get(CACHED_TOKENS, 0.0) for values in engines)
     return f"{cached / total:.1%} of {total:,.0f} prompt tokens" if total else "-"
+
+
+def _has_other_connector(values: dict[str, float]) -> bool:
+    """Whether vLLM's cached tokens include KV from another connector, which a prefill engine may just have computed."""
+    has_loaded = values.get(metrics.LOOKUP_TOKENS.series("hit"))
+    return bool(values.get(FROM_CONNECTORS) and not has_loaded)
 
 
 def _only_if(applies: bool, text: str) -> str | None:
@@ -157,28 +173,49 @@ def scrape(url: str) -> Samples:
     """
     found: Samples = {}
     of_vllm = []
-    for family in _families(url):
-        for sample in family.samples:
-            if sample.name in (PROMPT_TOKENS, CACHED_TOKENS):
-                of_vllm.append(sample)
-            metric = metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX))
-            if metric is None or not sample.name.startswith(metrics.PREFIX):
-                continue
-            values = found.setdefault(sample.labels.get("engine", ""), {})
-            for series in map(metric.series, _labels(metric, sample.labels)):
-                values[series] = values.get(series, 0.0) + sample.value
-    for sample in of_vllm if found else ():
-        values = found.setdefault(sample.labels.get("engine", ""), {})
-        values[sample.name] = values.get(sample.name, 0.0) + sample.value
+    for sample in _samples(url):
+        metric = _metric_of(sample)
+        if metric is not None:
+            for label in _labels(metric, sample.labels):
+                _add(found, sample, metric.series(label))
+        elif sample.name in (PROMPT_TOKENS, CACHED_TOKENS):
+            of_vllm.append((sample, sample.name))
+        elif sample.name == TOKENS_BY_SOURCE and sample.labels.get("source") == FROM_CONNECTORS:
+            of_vllm.append((sample, FROM_CONNECTORS))
+    for sample, series in of_vllm if found else ():
+        _add(found, sample, series)
     return found
+
+
+def _metric_of(sample: Sample) -> Metric | None:
+    is_ours = sample.name.startswith(metrics.PREFIX)
+    return metrics.METRICS.get(sample.name.removeprefix(metrics.PREFIX)) if is_ours else None
+
+
+def _add(found: Samples, sample: Sample, series: str) -> None:
+    engine = sample.labels.get("engine", "")
+    if process := _ray_process(sample):
+        engine = f"{engine} of {process}"
+    values = found.setdefault(engine, {})
+    values[series] = values.get(series, 0.0) + sample.value
+
+
+def _ray_process(sample: Sample) -> str:
+    """Which of a Ray node's processes reports this sample. Empty without Ray."""
+    if replica := sample.labels.get(under_ray.REPLICA):
+        return f"replica {replica}"
+    worker = sample.labels.get(under_ray.WORKER)
+    return f"worker {worker[:12]}" if worker else ""
 
 
 def _labels(metric: Metric, values: dict[str, str]) -> list[str]:
     """Under which labels a sample counts in `Samples`."""
     if metric is metrics.INFO:
         return [f"{name}={values.get(name, '')}" for name in metric.labels]
+    if metric is metrics.FAULTS and values.get("fault"):
+        return ["", values["fault"]]
     last = metric.labels[-1] if metric.labels else None
-    return ["" if last is None or last in ("fault", "store") else values.get(last, "")]
+    return ["" if last is None or last == "store" else values.get(last, "")]
 
 
 def models(url: str) -> set[tuple[str, str]]:
@@ -188,21 +225,26 @@ def models(url: str) -> set[tuple[str, str]]:
     """
     return {
         (sample.labels.get("key_prefix") or sample.labels["namespace"], sample.labels.get("model_name", ""))
-        for family in _families(url)
-        for sample in family.samples
+        for sample in _samples(url)
         if sample.name == metrics.INFO.full_name and sample.value
     }
 
 
-def _families(url: str) -> list[MetricFamily]:
+def _samples(url: str) -> list[Sample]:
+    """The samples of the server's running engines, under their usual names."""
     page = _page(url)
-    if "vllm:" in page and metrics.PREFIX not in page:  # the Rust front end, or a server without kvledger
+    lacks_ours = metrics.PREFIX not in page and under_ray.RAY_PREFIX not in page
+    if "vllm:" in page and lacks_ours:  # the Rust front end, or a server without kvledger
         with contextlib.suppress(KvledgerError):
             page += "\n" + _page(_metrics_port_of(url))
     try:
-        return list(text_string_to_metric_families(page))
+        families = list(text_string_to_metric_families(page))
     except ValueError as error:
         raise KvledgerError(f"{url} answers, but not with Prometheus metrics; name vLLM's address") from error
+    samples = [one._replace(name=under_ray.usual_name(one.name)) for family in families for one in family.samples]
+    # Ray keeps the counters of a process that has ended, but not its gauges.
+    running = {""} | {_ray_process(one) for one in samples if (metric := _metric_of(one)) and metric.type is Type.GAUGE}
+    return [one for one in samples if _ray_process(one) in running]
 
 
 def _with_scheme(server: str) -> str:
@@ -226,8 +268,10 @@ def _page(server: str) -> str:
             return str(answer.read().decode())
     except (OSError, ValueError) as error:
         through = f" through the proxy {proxy}, which the environment names" if proxy else ""
-        remedy = "add the host to no_proxy, or name" if proxy else "name"
-        raise KvledgerError(f"no answer from {url}{through} ({error}); {remedy} vLLM's address") from error
+        remedy = "add the host to no_proxy, or name vLLM's address" if proxy else "name vLLM's address"
+        raise KvledgerError(
+            f"no answer from {url}{through} ({error}). Is the server running? If it is, {remedy}"
+        ) from error
 
 
 def _proxy_for(url: urllib.parse.SplitResult) -> str | None:

@@ -13,6 +13,7 @@ from kvledger.cli.app import app
 from kvledger.errors import KvledgerError
 from kvledger.observe.metrics import LOOKUP_TOKENS
 from tests.support.limits import HANG_S
+from tests.support.ray_form import Replica, ray_page
 
 PAGE = f"""\
 # TYPE {LOOKUP_TOKENS.full_name.removesuffix("_total")} counter
@@ -171,3 +172,85 @@ def test_it_shows_the_fingerprints_beside_the_key_prefix(monkeypatch, secret, ol
     found = gauges.scrape("")
     rows = rows_of(found)
     assert (rows["shares with"].split()[-1], rows["secret's fingerprint"]) == ("kvl4@7f", shown)
+
+
+def counted(prompt: int, local: int, external: int) -> str:
+    """vLLM's counters of one engine."""
+    return f"""\
+# TYPE vllm:prompt_tokens counter
+vllm:prompt_tokens_total{{engine="0"}} {prompt}
+# TYPE vllm:prompt_tokens_cached counter
+vllm:prompt_tokens_cached_total{{engine="0"}} {local + external}
+# TYPE vllm:prompt_tokens_by_source counter
+vllm:prompt_tokens_by_source_total{{engine="0",source="local_cache_hit"}} {local}
+vllm:prompt_tokens_by_source_total{{engine="0",source="external_kv_transfer"}} {external}
+"""
+
+
+def info(prefix: str) -> str:
+    return f'# TYPE vllm:kvledger_info gauge\nvllm:kvledger_info{{engine="0",model_name="m",key_prefix="{prefix}"}} 1\n'
+
+
+def scraped(monkeypatch: pytest.MonkeyPatch, page: str) -> gauges.Samples:
+    monkeypatch.setattr(gauges, "_page", lambda _: page)
+    return gauges.scrape("127.0.0.1:1")
+
+
+@pytest.mark.parametrize("local", [0, 64])
+def test_a_decode_engine_shows_no_hit_rate_for_what_the_prefill_engine_sends(monkeypatch, local):
+    second = (counted(100, 50, 0) + info("a")).replace('engine="0"', 'engine="1"')
+    found = scraped(monkeypatch, counted(330, local, 330 - local) + info("a") + second)
+    assert rows_of(found, 1)["overall hit rate"] == "- (another connector delivers KV)"
+    assert rows_of(found, 2)["overall hit rate"] == "50.0% of 100 prompt tokens"
+    assert "%" not in gauges.table(found, {}, 1.0).caption
+
+
+def test_loads_from_the_store_count_as_hits(monkeypatch):
+    found = scraped(monkeypatch, counted(100, 20, 30) + PAGE)
+    assert rows_of(found)["overall hit rate"] == "50.0% of 100 prompt tokens"
+
+
+@pytest.mark.parametrize("fault", ["disk error", "disk slow", "disk refused", "disk unavailable", "read_file EIO"])
+def test_a_disk_tier_that_shows_only_by_its_faults_has_its_rows(monkeypatch, fault):
+    page = "".join(
+        f'vllm:kvledger_faults_total{{engine="0",rank="{rank}",fault="{name}"}} 2\n'
+        for rank, name in [(0, fault), (1, fault), (0, "put RPC_FAIL")]
+    )
+    rows = rows_of(scraped(monkeypatch, page))
+    assert (rows["disk tier: faults"], rows["disk tier: space used"], rows["faults/s"]) == (
+        "4 (see the log)",
+        "-",
+        "6.0",
+    )
+
+
+def test_other_faults_show_no_disk_tier(monkeypatch):
+    found = scraped(monkeypatch, 'vllm:kvledger_faults_total{engine="0",rank="0",fault="put RPC_FAIL"} 2\n')
+    assert [name for name in rows_of(found) if "disk" in name] == []
+
+
+def test_watch_first_asks_whether_a_silent_server_runs(site_proxy):
+    with pytest.raises(KvledgerError, match=r"Is the server running\? If it is, name vLLM's address"):
+        gauges.scrape(site_proxy)
+
+
+@pytest.mark.parametrize("in_serve", [True, False], ids=["Ray Serve", "plain actors"])
+def test_the_replicas_of_a_ray_node_have_a_column_each_while_they_run(monkeypatch, in_serve):
+    lookups = PAGE.partition("vllm:kvledger_hit_tokens")[0]
+    pages = [
+        counted(100, 20, 30) + info("a") + lookups,
+        counted(300, 0, 0) + info("b"),
+        counted(9, 9, 0) + info("c") + lookups,
+    ]
+    usual = [rows_of(scraped(monkeypatch, page)) for page in pages[:2]]
+    replicas = [
+        Replica(page, str(number), is_running=number < 2, in_serve=in_serve) for number, page in enumerate(pages)
+    ]
+
+    found = scraped(monkeypatch, ray_page(*replicas))
+
+    assert len(found) == 2
+    assert [rows_of(found, column) for column in (1, 2)] == usual
+    assert [rows["overall hit rate"].split()[0] for rows in usual] == ["50.0%", "0.0%"]
+    assert "12.5% of 400" in gauges.table(found, {}, 1.0).caption
+    assert gauges.models("127.0.0.1:1") == {("a", "m"), ("b", "m")}
