@@ -1,6 +1,109 @@
 # Alert rules for engines with kvledger. docs/guides/monitoring.md says for each what it means and what to do.
 # None of them is about lost requests: a store that is slow, full or dead costs cache hits, never answers.
 groups:
+  # Ray exports the metrics under other names, and all replicas of a node as one `instance`. These rules give each series
+  # its usual name, and each replica its own `instance`. They leave out the counters that Ray keeps of replicas which have
+  # ended. Without Ray they record nothing. scripts/generated.py writes them.
+  - name: kvledger-ray
+    interval: 15s # the dashboard's rates need several samples a minute
+    rules:
+      # rules for Ray: begin
+      - record: vllm:kvledger_info
+        expr: label_join(ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_alone
+        expr: label_join(ray_vllm_kvledger_alone, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_pinned_blocks
+        expr: label_join(ray_vllm_kvledger_pinned_blocks, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_pinned_blocks_limit
+        expr: label_join(ray_vllm_kvledger_pinned_blocks_limit, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_open_jobs
+        expr: label_join(ray_vllm_kvledger_open_jobs, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_oldest_job_age_seconds
+        expr: label_join(ray_vllm_kvledger_oldest_job_age_seconds, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_retry_blocks
+        expr: label_join(ray_vllm_kvledger_retry_blocks, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_muted
+        expr: label_join(ray_vllm_kvledger_muted, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_jobs_total
+        expr: label_join(ray_vllm_kvledger_jobs_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_job_seconds_bucket
+        expr: label_join(ray_vllm_kvledger_job_seconds_bucket and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_job_seconds_sum
+        expr: label_join(ray_vllm_kvledger_job_seconds_sum and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_job_seconds_count
+        expr: label_join(ray_vllm_kvledger_job_seconds_count and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_declined_total
+        expr: label_join(ray_vllm_kvledger_declined_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_write_back_blocks_total
+        expr: label_join(ray_vllm_kvledger_write_back_blocks_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lease_calls_total
+        expr: label_join(ray_vllm_kvledger_lease_calls_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lookups_total
+        expr: label_join(ray_vllm_kvledger_lookups_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_upgrade_blocks_total
+        expr: label_join(ray_vllm_kvledger_upgrade_blocks_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_old_format_blocks_total
+        expr: label_join(ray_vllm_kvledger_old_format_blocks_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_old_secret_blocks_total
+        expr: label_join(ray_vllm_kvledger_old_secret_blocks_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lookup_seconds_bucket
+        expr: label_join(ray_vllm_kvledger_lookup_seconds_bucket and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lookup_seconds_sum
+        expr: label_join(ray_vllm_kvledger_lookup_seconds_sum and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lookup_seconds_count
+        expr: label_join(ray_vllm_kvledger_lookup_seconds_count and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lookup_tokens_total
+        expr: label_join(ray_vllm_kvledger_lookup_tokens_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_hits_declined_total
+        expr: label_join(ray_vllm_kvledger_hits_declined_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_hit_tokens_total
+        expr: label_join(ray_vllm_kvledger_hit_tokens_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_compute_saved_seconds_total
+        expr: label_join(ray_vllm_kvledger_compute_saved_seconds_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_superseded_objects_total
+        expr: label_join(ray_vllm_kvledger_superseded_objects_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_used_bytes
+        expr: label_join(ray_vllm_kvledger_store_used_bytes, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_capacity_bytes
+        expr: label_join(ray_vllm_kvledger_store_capacity_bytes, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_evicted_bytes_per_second
+        expr: label_join(ray_vllm_kvledger_store_evicted_bytes_per_second, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_disk_evicted_age_seconds
+        expr: label_join(ray_vllm_kvledger_disk_evicted_age_seconds, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_disk_written_bytes_per_day
+        expr: label_join(ray_vllm_kvledger_disk_written_bytes_per_day, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_read_timestamp_seconds
+        expr: label_join(ray_vllm_kvledger_store_read_timestamp_seconds, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_rank_jobs
+        expr: label_join(ray_vllm_kvledger_rank_jobs, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_quarantined_blocks
+        expr: label_join(ray_vllm_kvledger_quarantined_blocks, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_call_seconds_bucket
+        expr: label_join(ray_vllm_kvledger_store_call_seconds_bucket and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_call_seconds_sum
+        expr: label_join(ray_vllm_kvledger_store_call_seconds_sum and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_call_seconds_count
+        expr: label_join(ray_vllm_kvledger_store_call_seconds_count and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_objects_total
+        expr: label_join(ray_vllm_kvledger_objects_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_bytes_total
+        expr: label_join(ray_vllm_kvledger_bytes_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_saved_bytes_total
+        expr: label_join(ray_vllm_kvledger_saved_bytes_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_shared_memory_bytes_total
+        expr: label_join(ray_vllm_kvledger_shared_memory_bytes_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_lane_up
+        expr: label_join(ray_vllm_kvledger_lane_up, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_breaker_open
+        expr: label_join(ray_vllm_kvledger_breaker_open, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_store_joined
+        expr: label_join(ray_vllm_kvledger_store_joined, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_faults_total
+        expr: label_join(ray_vllm_kvledger_faults_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:prompt_tokens_by_source_total
+        expr: label_join(ray_vllm_prompt_tokens_by_source_total, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      # rules for Ray: end
+
   - name: kvledger
     rules:
       - alert: KvledgerWrongBytes

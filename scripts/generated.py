@@ -1,4 +1,4 @@
-"""Parts of pages that are generated: tables of settings, metrics and speed, and diagrams of lives.
+"""Parts of pages that are generated: tables of settings, metrics and speed, diagrams of lives, and Prometheus' rules for Ray.
 
 A part stands between two marker comments, so that the page and the code cannot drift.
 Usage: python scripts/generated.py [--write]     without --write: exit 1 if a part is out of date
@@ -14,7 +14,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from kvledger.observe.metrics import METRICS
+from kvledger.observe import under_ray
+from kvledger.observe.metrics import INFO, METRICS, Type
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
 from kvledger.settings.config import reference
 from kvledger.settings.loading import _WITHOUT_EFFECT
@@ -73,6 +74,23 @@ def metrics_table() -> str:
         for metric in METRICS.values()
     ]
     return "\n".join(["| metric | type | labels | meaning |", "| --- | --- | --- | --- |", *rows]) + "\n"
+
+
+def ray_rules() -> str:
+    """One recording rule for each sample that kvledger has, and for each of vLLM's that the dashboard shows."""
+    # Ray keeps the counters of a process that has ended, and an alert on a counter would then never end.
+    is_running = f" and on (job, instance, {under_ray.WORKER}) {under_ray.ray_name(INFO.full_name)}"
+    conditions = {}
+    for metric in METRICS.values():
+        for end in ("_bucket", "_sum", "_count") if metric.type is Type.HISTOGRAM else ("",):
+            conditions[metric.full_name + end] = "" if metric.type is Type.GAUGE else is_running
+    dashboard = (ROOT / "deploy/grafana-dashboard.json").read_text(encoding="utf-8")
+    conditions |= dict.fromkeys(re.findall(r"vllm:(?!kvledger_)\w+", dashboard), "")
+    instance = f'"instance", "/", "instance", "{under_ray.REPLICA}", "{under_ray.WORKER}"'
+    return "".join(
+        f"      - record: {name}\n        expr: label_join({under_ray.ray_name(name)}{condition}, {instance})\n"
+        for name, condition in conditions.items()
+    )
 
 
 REPLAYED_MODELS = ("llama", "kimi-k3")
@@ -391,6 +409,7 @@ PARTS: list[tuple[str, str, Callable[[], str]]] = [
     *(("reference/settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "others")),
     ("reference/settings.md", "without effect", names_without_effect),
     ("reference/metrics.md", "metrics", metrics_table),
+    ("../deploy/prometheus-alerts.yml", "rules for Ray", ray_rules),
     ("../README.md", "gains", gains),
     ("reference/comparison.md", "summary", summary_table),
     (
@@ -427,7 +446,8 @@ def renewed(page: str, text: str) -> str:
         ValueError: a marker is not there, so the part would be nowhere.
     """
     for name, make in [(name, make) for where, name, make in PARTS if where == page]:
-        begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
+        comment = "      # {}" if page.endswith(".yml") else "<!-- {} -->"
+        begin, end = comment.format(f"{name}: begin") + "\n", comment.format(f"{name}: end")
         if text.count(begin) != 1 or text.count(end) != 1:
             raise ValueError(f"docs/{page}: the markers {begin.strip()} and {end} must stand there once each")
         before, _, rest = text.partition(begin)

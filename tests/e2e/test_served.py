@@ -191,6 +191,7 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
             except urllib.error.URLError:  # not up yet
                 continue
         rules = [rule for group in prometheus.ask("rules")["groups"] for rule in group["rules"]]
+        rules = [rule for rule in rules if rule["type"] == "alerting"]
         assert len(rules) == (ROOT / "deploy/prometheus-alerts.yml").read_text().count("- alert:")
         assert {(rule["health"], rule["state"]) for rule in rules} == {("ok", "inactive")}
 
@@ -199,8 +200,9 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
 def test_without_a_store_the_engine_answers_and_alerts_fire(served: Served, store: LocalStore, tmp_path: Path) -> None:
     """The last one here: the store does not come back. The rules lose their patience, not their conditions."""
     rules = yaml.safe_load((ROOT / "deploy/prometheus-alerts.yml").read_text())
-    for rule in rules["groups"][0]["rules"]:
-        rule.pop("for", None)
+    for group in rules["groups"]:
+        for rule in group["rules"]:
+            rule.pop("for", None)
     impatient = tmp_path / "rules.yml"
     impatient.write_text(yaml.safe_dump(rules))
     right = served.complete(PROMPT)
