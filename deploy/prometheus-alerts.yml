@@ -8,6 +8,8 @@ groups:
     interval: 15s # the dashboard's rates need several samples a minute
     rules:
       # rules for Ray: begin
+      - record: vllm:kvledger_state
+        expr: label_join(ray_vllm_kvledger_state, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:kvledger_info
         expr: label_join(ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:kvledger_alone

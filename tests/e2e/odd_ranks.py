@@ -33,3 +33,11 @@ class HasAForeignCache(CPUWorker):
             MooncakeLedgerConnector, "register_kv_caches", lambda connector, caches: register(connector, caches | more)
         ):
             super().initialize_from_config(kv_cache_config)
+
+
+class ComputesOtherKv(CPUWorker):
+    def load_model(self, **options):
+        super().load_model(**options)
+        if self.rank == 1:
+            attention = self.model_runner.get_model().model.layers[0].self_attn
+            attention.attn.register_forward_pre_hook(lambda _, qkv: (qkv[0], qkv[1], qkv[2] + 1))

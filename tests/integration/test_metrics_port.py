@@ -102,6 +102,16 @@ def test_engines_share_the_port_and_it_outlives_the_first_engine(address):
     assert scrape(address) == {}
 
 
+def test_the_gauges_of_an_engine_leave_the_port_when_the_engine_ends(address):
+    with exporting(address) as first:
+        first.add(MUTED)
+        wait_until(lambda: muted_engines(address) == ["0"])
+        with exporting(address, engine=1) as second:
+            second.add(MUTED)
+            wait_until(lambda: muted_engines(address) == ["0", "1"])
+        wait_until(lambda: muted_engines(address) == ["0"])
+
+
 def test_the_log_names_another_port_if_the_port_is_taken(caplog):
     with socket.create_server(("127.0.0.1", 0)) as taken, exporting(f"127.0.0.1:{taken.getsockname()[1]}") as exporter:
         exporter.add(MUTED)

@@ -82,3 +82,15 @@ def test_direct_transfers_are_refused_with_sleep_mode(configure):
 def test_an_encoder_decoder_model_gets_no_connector_because_vllms_scheduler_allows_none(configure, caplog):
     assert configure(model={"is_encoder_decoder": True}).kv_transfer_config is None
     assert caplog.text.count("serves without the store") == 1
+
+
+def test_the_front_end_exports_the_state_of_an_encoder_decoder_model(configure):
+    from prometheus_client import REGISTRY
+    from vllm.v1.metrics.loggers import PrometheusStatLogger
+
+    config = configure(model={"is_encoder_decoder": True})
+    PrometheusStatLogger(config)
+    labels = {"model_name": config.model_config.served_model_name, "engine": "0", "state": "off", "cause": "model"}
+    assert REGISTRY.get_sample_value("vllm:kvledger_state", labels) == 1
+    with refuses("model", naming="require_store"):
+        configure(own(require_store=True), model={"is_encoder_decoder": True})

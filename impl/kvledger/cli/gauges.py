@@ -14,7 +14,7 @@ from rich.table import Table
 from kvledger.cli.units import duration
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.master_http import join_address
-from kvledger.observe import metrics, under_ray
+from kvledger.observe import metrics, state, under_ray
 from kvledger.observe.export.address import port_beside
 from kvledger.observe.metrics import Metric, Type
 from kvledger.settings.place import is_loopback
@@ -23,8 +23,8 @@ TIMEOUT_S = 10.0
 Samples = dict[str, dict[str, float]]
 """Values by engine, and then by metric with its last label: what several ranks or threads say is added up.
 
-`info` has one entry for each of its labels, as NAME=VALUE. Faults count under their own label and under the empty one.
-The counters of vLLM stand under their own names.
+`info` has one entry for each of its labels, as NAME=VALUE, and `state` one for each series, as STATE:CAUSE. Faults count under
+their own label and under the empty one. The counters of vLLM stand under their own names.
 """
 PROMPT_TOKENS = "vllm:prompt_tokens_total"
 CACHED_TOKENS = "vllm:prompt_tokens_cached_total"
@@ -34,7 +34,7 @@ FROM_CONNECTORS = "external_kv_transfer"
 """The source of the cached tokens that any connector has delivered. `Samples` has no other source."""
 
 WAITING = (
-    "The server has no metric of kvledger yet. The figures come with its first request. If they do not, the server runs "
+    "The server has no metric of kvledger yet. If none comes with its first request, the server runs "
     "without kvledger, or with --disable-log-stats. With vLLM's Rust front end, name the address of the metrics that the "
     "server's log shows. With Ray Serve, name the metrics port of a node that runs a replica."
 )
@@ -92,6 +92,14 @@ class Look:
         superseded = self.value(metrics.SUPERSEDED, "memory") or self.value(metrics.SUPERSEDED, "disk")
         return bool(superseded or self.value(metrics.SAVED_BYTES, "state"))
 
+    def states(self) -> list[state.Problem]:
+        """Empty for an engine of 0.8.0 or earlier, which tells no state."""
+        start = metrics.STATE.series("")
+        present = [
+            name.removeprefix(start).split(":", 1) for name, on in self.now.items() if on and name.startswith(start)
+        ]
+        return [state.Problem(state.State(name), cause) for name, cause in present if name in list(state.State)]
+
     def shares_with(self) -> str:
         if self.value(metrics.ALONE):
             return "nobody: the engine is isolated (see the log)"
@@ -112,7 +120,9 @@ class Look:
 def rows(look: Look) -> dict[str, str | None]:
     """One engine's column of the table. A row is None if it does not apply to this engine."""
     disk, states = look.has_disk(), look.has_states()
-    return {
+    present = look.states()
+    column = {
+        "cache": state.describe(present) if present else None,
         "overall hit rate": _hit_rate(look.now),
         "shares with": look.shares_with(),
         "secret's fingerprint": look.secret(),
@@ -144,21 +154,28 @@ def rows(look: Look) -> dict[str, str | None]:
             disk, look.if_known(metrics.DISK_WRITES, lambda size: f"{size / 1e12:,.3f}")
         ),
     }
+    if present and all(one.state is state.State.OFF for one in present):  # the other rows would look like an idle cache
+        return dict.fromkeys(column) | {"cache": column["cache"]}
+    return column
 
 
 def _hit_rate(*engines: dict[str, float]) -> str:
     """The share of prompt tokens without prefill, since the start of these engines."""
-    if any(map(_has_other_connector, engines)):
+    if any(map(_has_only_other_connectors, engines)):
         return "- (another connector delivers KV)"
     total = sum(values.get(PROMPT_TOKENS, 0.0) for values in engines)
-    cached = sum(values.get(CACHED_TOKENS, 0.0) for values in engines)
+    cached = sum(values.get(CACHED_TOKENS, 0.0) - _from_other_connectors(values) for values in engines)
     return f"{cached / total:.1%} of {total:,.0f} prompt tokens" if total else "-"
 
 
-def _has_other_connector(values: dict[str, float]) -> bool:
-    """Whether vLLM's cached tokens include KV from another connector, which a prefill engine may just have computed."""
-    has_loaded = values.get(metrics.LOOKUP_TOKENS.series("hit"))
-    return bool(values.get(FROM_CONNECTORS) and not has_loaded)
+def _from_other_connectors(values: dict[str, float]) -> float:
+    """vLLM's cached tokens include the KV that any connector delivers, although a prefill engine may just have computed it."""
+    return max(0.0, values.get(FROM_CONNECTORS, 0.0) - values.get(metrics.LOOKUP_TOKENS.series("hit"), 0.0))
+
+
+def _has_only_other_connectors(values: dict[str, float]) -> bool:
+    """As on a decode engine, whose responses report the hits of its prefill engine."""
+    return 0 < _from_other_connectors(values) == values[FROM_CONNECTORS]
 
 
 def _only_if(applies: bool, text: str) -> str | None:
@@ -166,7 +183,7 @@ def _only_if(applies: bool, text: str) -> str | None:
 
 
 def scrape(url: str) -> Samples:
-    """kvledger's samples of a server. A server that has served nothing has none.
+    """kvledger's samples of a server.
 
     Raises:
         KvledgerError: no server with metrics answers.
@@ -212,6 +229,8 @@ def _labels(metric: Metric, values: dict[str, str]) -> list[str]:
     """Under which labels a sample counts in `Samples`."""
     if metric is metrics.INFO:
         return [f"{name}={values.get(name, '')}" for name in metric.labels]
+    if metric is metrics.STATE:
+        return [f"{values.get('state')}:{values.get('cause', '')}"]
     if metric is metrics.FAULTS and values.get("fault"):
         return ["", values["fault"]]
     last = metric.labels[-1] if metric.labels else None
