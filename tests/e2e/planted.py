@@ -2,6 +2,7 @@
 
 import os
 import time
+from dataclasses import make_dataclass
 from functools import partial
 from unittest import mock
 
@@ -33,6 +34,7 @@ class PlantedConnector(MooncakeLedgerConnector):
 
 
 def _in_store(fault, _config):
+    """This needs a store over TCP, because transfers through shared memory pass by the client."""
     STORE_FAULTS.append(fault)
 
 
@@ -45,6 +47,11 @@ objects_vanish = partial(_in_store, Fault(operation="get", code=int(Code.OBJECT_
 def weights_on_s3(config):
     """vLLM sets this field for a model at such an address. The weights have been loaded already, so nothing is fetched."""
     config.model_config.model_weights = "s3://bucket/model"
+
+
+def new_option_of_vllm(config):
+    """The real option, `--enable-return-routed-experts`, needs a GPU. vLLM no longer reads this section of its configuration."""
+    config.weight_transfer_config = make_dataclass("Section", ["return_scores"])(return_scores=True)
 
 
 def slow_disk(_config):

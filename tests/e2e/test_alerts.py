@@ -85,7 +85,7 @@ class Site(contextlib.ExitStack):
         return self.enter_context(running_cluster(self.folder / name, 32 * MIB, *flags, owners=owners))
 
     def serve(self, *flags, model=None, on=None, planted="", usual=ALWAYS_LOADS, **settings):
-        """`kvledger serve`, on the local store unless it is `on` a cluster."""
+        """`vllm serve`, on the local store unless it is `on` a cluster. `planted` names a fault of planted.py."""
         settings = usual | settings
         if on is not None:
             settings = {"master_server_address": on.master_address, "mode": "standalone-store"} | settings
@@ -98,12 +98,11 @@ class Site(contextlib.ExitStack):
         if on is not None:
             del variables["KVLEDGER_GLOBAL_SEGMENT_SIZE"]
         model, log = model or self.llama(), self.folder / f"server-{len(self.servers)}.log"
-        start = model.serving
         if planted:
             config |= {"kv_connector": "PlantedConnector", "kv_connector_module_path": "tests.e2e.planted"}
             variables["TEST_PLANTED_FAULT"] = planted
-            start = model.serving_without_connector  # this is `vllm serve`, which takes any connector
-        served = self.enter_context(start(log, variables, f"--kv-transfer-config={json.dumps(config)}", *flags))
+        flags = f"--kv-transfer-config={json.dumps(config)}", *flags
+        served = self.enter_context(model.serving_without_connector(log, variables, *flags))
         self.servers.append(served)
         wait_until(lambda: self.state(served), pause_s=0.2)  # before any request
         return served
@@ -226,8 +225,8 @@ def a_local_store_and_a_rank_on_another_host(site):
 
 
 @fires("LoadsOff: loads_off", causes=["loads_off"])
-def routed_experts_are_returned(site):
-    site.serve("--enable-return-routed-experts", model=TinyModel.make("gpt_oss", site.folder))
+def vllm_needs_data_for_each_token(site):
+    site.serve(planted="new_option_of_vllm")
     site.idle(4)
 
 
@@ -295,7 +294,7 @@ def the_old_store_dies(site):
     site.work(12)
 
 
-@fires("PromptsTooLarge")
+@fires("PromptsTooLarge", beside=["StoreFull"])
 def prompts_are_larger_than_the_store(site):
     site.serve(model=site.llama(num_hidden_layers=4, num_key_value_heads=4, head_dim=128), global_segment_size="16MiB")
     site.work(40, tokens=1200)
@@ -303,13 +302,13 @@ def prompts_are_larger_than_the_store(site):
 
 @fires("SavesFail", causes=["saves_fail"])
 def puts_fail(site):
-    site.serve(planted="puts_fail")
+    site.serve(on=site.cluster(), planted="puts_fail")
     site.work(20)
 
 
 @fires("LoadsFail")
 def objects_vanish_after_their_lookup(site):
-    site.serve(planted="objects_vanish")
+    site.serve(on=site.cluster(), planted="objects_vanish")
     site.work(20)
 
 
@@ -323,7 +322,7 @@ def puts_hang(site):
 
 @fires("LaneDown", beside=["SavesFail"], causes=["thread_down"])
 def threads_die(site):
-    served = site.serve(planted="threads_die")
+    served = site.serve(on=site.cluster(), planted="threads_die")
     wait_until(
         lambda: site.ask_twice() or served.total(metrics.FAULTS.full_name, fault="no more store jobs"), SLOWEST_S
     )

@@ -56,7 +56,7 @@ def test_an_engine_without_the_store_has_the_usual_keys_in_its_snapshot(engines)
 
 
 def test_require_store_refuses_the_start_and_names_the_cause(engines):
-    with with_obstacle(), pytest.raises(SetupError, match="nothing identifies the weights.*require_store is set"):
+    with with_obstacle(), pytest.raises(SetupError, match=r"nothing identifies the weights.*require_store is set"):
         engines(require_store=True)
     assert state_of(engines(require_store=True)) == ("ok", [])
 
