@@ -5,17 +5,19 @@ import logging
 from kvledger.cache.groups import GroupPlan
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.engine import Facts
+from kvledger.vllm_glue.interface import check_write_back
 
 logger = logging.getLogger(__name__)
 
 
 def writes_back(settings: Settings, plan: GroupPlan, facts: Facts) -> bool:
-    """Logs the answer if the operator has asked for write-back."""
+    """Logs the answer if the operator has asked for write-back. Raises ConfigError if vLLM lacks what that needs."""
     if settings.write_policy != "write_back" or not plan.groups:
         return False
     if obstacle := _obstacle(settings, plan, facts):
         logger.warning("kvledger: write_policy = 'write_back' has no effect, because %s", obstacle)
         return False
+    check_write_back()
     logger.info(
         "kvledger: write_policy = 'write_back' saves a block shortly before vLLM evicts it; until then, "
         "other engines cannot load the block, and a restart or a cache reset loses it"

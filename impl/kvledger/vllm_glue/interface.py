@@ -2,9 +2,10 @@
 
 import inspect
 import pkgutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from kvledger.errors import ConfigError
 from kvledger.settings.releases import check_vllm, unusable_vllm
 from kvledger.vllm_glue.compat import newer_names
 
@@ -39,7 +40,6 @@ NEEDED: Mapping[str, str] = {
     "vllm.config:ParallelConfig": "enable_eplb data_parallel_size data_parallel_index rank",
     "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL VLLM_BATCH_INVARIANT",
     "vllm.device_allocator:AllocationData": "handle tag is_asleep",
-    "vllm.device_allocator.alloc_conf": "expandable_segments_enabled_from_env/0",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
     "vllm.distributed.kv_events": "MEDIUM_CPU",
     "vllm.distributed.kv_events:BlockRemoved": "block_hashes group_idx medium locality ownership",
@@ -84,20 +84,23 @@ REACHED: Mapping[str, str] = {
     "vllm.v1.engine.core:EngineCore": """
         get_weight_version/1 __init__>get_scheduler_cls add_lora>model_executor remove_lora>model_executor
         collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output is_scheduler_paused/1
-        reset_prefix_cache/2 __init__>batch_queue""",
+        reset_prefix_cache/2 reset_prefix_cache(reset_running_requests) __init__>batch_queue""",
     "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop _process_engine_step/1",
     "vllm.v1.core.sched.interface:PauseState": "PAUSED_ALL",
     "vllm.v1.core.sched.scheduler:Scheduler": """
         __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager
         __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager
-        pause_state set_pause_state/2 running max_num_running_reqs num_waiting_for_streaming_input schedule>allocate_slots""",
+        pause_state set_pause_state/2 running max_num_running_reqs num_waiting_for_streaming_input schedule>allocate_slots
+        update_from_output(scheduler_output)""",
     "vllm.v1.core.encoder_cache_manager:EncoderCacheManager": "cached",
     "vllm.v1.core.block_pool:BlockPool": """
-        get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3 free_block_queue""",
-    "vllm.v1.core.kv_cache_utils:FreeKVCacheBlockQueue": """
-        iter_blocks_after/2 remove/2 fake_free_list_head num_free_blocks remove>prev_free_block remove>next_free_block""",
-    "vllm.v1.executor.abstract:Executor": "collective_rpc/5 add_lora>collective_rpc remove_lora>collective_rpc sleeping_tags",
-    "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache",
+        get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3
+        cache_full_blocks(request,blocks,num_cached_blocks,num_full_blocks,block_size)
+        cache_partial_block(request,block,num_tokens) move_block_hashes(src_block,dst_block)""",
+    "vllm.v1.executor.abstract:Executor": """
+        collective_rpc/5 collective_rpc(method,timeout,args,kwargs) add_lora>collective_rpc remove_lora>collective_rpc
+        sleeping_tags""",
+    "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache allocate_slots(request)",
     "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",
     "vllm.config:LoRAConfig": "max_cpu_loras max_loras",
     "vllm.lora.request:LoRARequest": "lora_int_id load_inplace",
@@ -105,7 +108,16 @@ REACHED: Mapping[str, str] = {
     "vllm.v1.request:Request": """
         cache_salt update_block_hashes/1 prefill_stats sampling_params prompt_token_ids prompt_is_token_ids""",
 }
-"""What this folder's patches, reads and writes rely on. `f>name`: the code of `f` uses that name."""
+"""What this folder's patches, reads and writes rely on. `f>name`: the code of `f` uses that name.
+
+`f(a,b)`: these are the first parameters of the method `f`. A wrapper reads them, and vLLM may pass them by place or by name.
+"""
+
+FOR_WRITE_BACK: Mapping[str, str] = {
+    "vllm.v1.core.block_pool:BlockPool": "free_block_queue touch(blocks)",
+    "vllm.v1.core.kv_cache_utils:FreeKVCacheBlockQueue": """
+        iter_blocks_after/2 remove/2 fake_free_list_head num_free_blocks remove>prev_free_block remove>next_free_block""",
+}
 
 
 def check_names(needed: Mapping[str, str] = NEEDED) -> None:
@@ -114,8 +126,25 @@ def check_names(needed: Mapping[str, str] = NEEDED) -> None:
 
     check_vllm(vllm.__version__, warns=False)  # every process comes here, so the connector's start warns
     wanted = [*needed.items(), *REACHED.items(), *newer_names(vllm.__version__)]
-    if missing := [name for owner, names in wanted for name in _missing(owner, names.split())]:
-        raise unusable_vllm(vllm.__version__, f"it lacks {', '.join(missing)}")
+    if missing := _all_missing(wanted):
+        raise unusable_vllm(vllm.__version__, f"it lacks {missing}")
+
+
+def check_write_back() -> None:
+    """Raise ConfigError if the installed vLLM lacks a name that only write-back needs."""
+    import vllm
+
+    if missing := _all_missing(FOR_WRITE_BACK.items()):
+        raise ConfigError(
+            field="write_policy",
+            value="write_back",
+            remedy=f"vLLM {vllm.__version__} lacks {missing}; remove this setting, or install a tested release",
+        )
+
+
+def _all_missing(wanted: Iterable[tuple[str, str]]) -> str:
+    missing = (name for owner, names in wanted for name in _missing(owner, names.split()))
+    return ", ".join(dict.fromkeys(missing))
 
 
 def _missing(path: str, names: list[str]) -> Iterator[str]:
@@ -130,12 +159,28 @@ def _missing(path: str, names: list[str]) -> Iterator[str]:
     for wanted in names:
         name, _, arguments = wanted.partition("/")
         name, _, used = name.partition(">")
+        name, _, parameters = name.removesuffix(")").partition("(")
         if known.isdisjoint(name.split("|")):
             yield f"{path}.{name}"
         elif arguments and not _accepts(getattr(owner, name), range(int(arguments))):
             yield f"{path}.{name} with {arguments} arguments"
         elif used and not _uses(inspect.unwrap(getattr(owner, name)), used):
             yield f"{path}.{name} that uses {used}"
+        elif parameters and not _begins_with(getattr(owner, name), parameters.split(",")):
+            yield f"{path}.{name} with the parameters {parameters}"
+
+
+def _begins_with(method: Any, names: list[str]) -> bool:
+    """A plugin's replacement may take `*args`, which shows nothing about the remaining parameters."""
+    parameters = list(inspect.signature(method).parameters.values())
+    if parameters and parameters[0].kind is not inspect.Parameter.VAR_POSITIONAL:
+        del parameters[0]  # self
+    for parameter, name in zip(parameters, names, strict=False):
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            return True
+        if parameter.name != name or parameter.kind is parameter.KEYWORD_ONLY:
+            return False
+    return len(parameters) >= len(names)
 
 
 def _uses(function: Any, name: str) -> bool:

@@ -108,10 +108,10 @@ def watch_pool(pool: "BlockPool", watchers: list[PoolWatcher]) -> None:  # noqa:
                 watcher.hashed(request, [block.block_id], num_tokens)
         return result
 
-    def move(src_block: Any, dst_block: Any) -> Any:
+    def move(src_block: Any, dst_block: Any, *rest: Any, **more: Any) -> Any:
         for watcher in watchers:
             watcher.moved(src_block.block_id, dst_block.block_id)
-        return move_block_hashes(src_block, dst_block)
+        return move_block_hashes(src_block, dst_block, *rest, **more)
 
     pool.get_new_blocks = allocate
     pool.cache_full_blocks = cache_full

@@ -1,19 +1,26 @@
 """The check at start, on the installed vLLM with one name or signature changed as a later release might."""
 
+import inspect
 import runpy
 
 import pytest
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.v1.core.block_pool import BlockPool
+from vllm.v1.core.kv_cache_manager import KVCacheManager
+from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.abstract import Executor
 from vllm.v1.request import Request
 
 import kvledger.connector
+from kvledger.scheduler.write_policy import writes_back
+from kvledger.settings.config import Settings
 from kvledger.settings.releases import VLLM, text
+from kvledger.vllm_glue.engine import Facts
 from kvledger.vllm_glue.interface import check_hooks, check_names
+from tests.support import plans
 from tests.support.releases import since
 from tests.unit.refusals import refuses
 
@@ -81,6 +88,42 @@ def test_a_release_that_no_longer_makes_a_call_which_kvledger_watches_is_refused
     goes_another_way.__module__ = owner.__module__
     with refuses("vllm", naming=f"{name} that uses"):
         start()
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "parameter"),
+    [
+        (BlockPool, "cache_full_blocks", "num_full_blocks"),
+        (BlockPool, "cache_partial_block", "num_tokens"),
+        (BlockPool, "move_block_hashes", "dst_block"),
+        (KVCacheManager, "allocate_slots", "request"),
+        (Scheduler, "update_from_output", "scheduler_output"),
+        (Executor, "collective_rpc", "args"),
+        (EngineCore, "reset_prefix_cache", "reset_running_requests"),
+    ],
+)
+def test_a_renamed_parameter_of_a_wrapped_method_is_refused(monkeypatch, owner, method, parameter):
+    function = getattr(owner, method)
+    signature = inspect.signature(function)
+    changed = [one.replace(name="renamed") if one.name == parameter else one for one in signature.parameters.values()]
+    monkeypatch.setattr(function, "__signature__", signature.replace(parameters=changed), raising=False)
+    with refuses("vllm", naming=f"{method} with the parameters"):
+        start()
+
+
+@pytest.mark.parametrize("replacement", [lambda *args, **kwargs: None, lambda self, request, *args, **kwargs: None])
+def test_a_plugin_may_replace_a_wrapped_method_without_naming_its_parameters(monkeypatch, replacement):
+    monkeypatch.setattr(BlockPool, "cache_full_blocks", replacement)
+    start()
+
+
+def test_only_write_back_needs_the_names_of_the_free_queue(monkeypatch):
+    monkeypatch.delattr(FreeKVCacheBlockQueue, "iter_blocks_after")
+    start()
+    plan = plans.make_plan(plans.full())
+    assert not writes_back(Settings(), plan, Facts())
+    with refuses("write_policy", "write_back", naming="iter_blocks_after"):
+        writes_back(Settings(write_policy="write_back"), plan, Facts())
 
 
 def test_an_abstract_hook_that_the_connector_lacks_is_refused():
