@@ -2,11 +2,14 @@
 
 import contextlib
 import logging
+import os
 import sys
 from typing import Any
 
+from kvledger.errors import KvledgerError, SetupError
 from kvledger.settings import NAME
-from kvledger.vllm_glue.front_end import on_engine_config
+from kvledger.settings.transfer_config import expandable_variable
+from kvledger.vllm_glue.front_end import allow_expandable_segments, before_config_checks, on_engine_config
 
 __all__ = ["NAME", "register"]
 
@@ -17,33 +20,72 @@ def register() -> None:
 
     with contextlib.suppress(ValueError):  # the name is registered already
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
+    before_config_checks(_refuse_replacement)
+    allow_expandable_segments(_checks_own_memory)
     if "vllm.engine.arg_utils" in sys.modules:  # other processes start no engine, and need not import it
         on_engine_config(_check_engine)
 
 
 def _check_engine(vllm_config: Any) -> None:
-    for connector, own in _own_connectors(vllm_config.kv_transfer_config):
-        connector.check_engine(vllm_config, own)
+    for own in _single_connectors(vllm_config.kv_transfer_config):
+        if connector := _own_class(own):
+            connector.check_engine(vllm_config, own)
 
 
-def _own_connectors(transfer: Any) -> list[tuple[Any, Any]]:
-    """Each class of kvledger in a transfer configuration, with its own part. A subclass may have any name and module."""
+def _refuse_replacement(vllm_config: Any) -> None:
+    """With this option vLLM overwrites the name of any configured connector, and says nothing."""
+    size = getattr(vllm_config.cache_config, "kv_offloading_size", None)
+    if size is not None and any(map(_own_class, _single_connectors(vllm_config.kv_transfer_config))):
+        raise SetupError(
+            field="kv_offloading_size",
+            value=size,
+            remedy="vLLM would replace kvledger with its own connector; remove this argument (--kv-offloading-size), "
+            f"and to use both, put OffloadingConnector and {NAME} under MultiConnector",
+        )
+
+
+def _checks_own_memory(vllm_config: Any) -> bool:
+    """Whether expandable segments are on, and only kvledger gets the KV cache. `check_allocator` then decides."""
+    if expandable_variable(os.environ) is None:
+        return False
+    classes = [_own_class(one) for one in _single_connectors(vllm_config.kv_transfer_config)]
+    # A subclass that takes the KV cache may register it with a network card of its own.
+    return bool(classes) and all(one and is_inherited(one, "register_kv_caches") for one in classes)
+
+
+def is_inherited(connector: type, name: str) -> bool:
+    """Whether this class of kvledger has that method as `MooncakeLedgerConnector` has it."""
+    return getattr(connector, name) is getattr(_own_base(connector), name)
+
+
+def _own_base(connector: type) -> type | None:
+    """`MooncakeLedgerConnector`, if the class derives from it. An import would check vLLM for engines without kvledger, too."""
+    return next((base for base in connector.__mro__ if base.__module__ == "kvledger.connector"), None)
+
+
+def _single_connectors(transfer: Any) -> list[Any]:
+    """The configuration of each connector in a transfer configuration, apart from MultiConnector itself."""
     from vllm.config import KVTransferConfig
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     if transfer is None or not transfer.is_kv_transfer_instance:
         return []
-    if transfer.kv_connector == "MultiConnector":
-        children = transfer.kv_connector_extra_config.get("connectors", ())
-        return [found for child in children for found in _own_connectors(KVTransferConfig(**child))]
-    if transfer.kv_connector != NAME and not transfer.kv_connector_module_path:
-        return []
+    if transfer.kv_connector != "MultiConnector":
+        return [transfer]
+    children = transfer.kv_connector_extra_config.get("connectors", ())
+    return [found for child in children for found in _single_connectors(KVTransferConfig(**child))]
+
+
+def _own_class(transfer: Any) -> Any:
+    """The connector's class if it is kvledger's, or else None. A subclass may have any name and module."""
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
     try:
         connector = KVConnectorFactory.get_connector_class(transfer)
-    except ImportError:  # perhaps only the hosts of the ranks have this module
-        return []
-    is_own = any(base.__module__ == "kvledger.connector" for base in connector.__mro__)
-    return [(connector, transfer)] if is_own else []
+    except KvledgerError:
+        raise
+    except Exception:  # noqa: BLE001 - perhaps only the ranks have this class; otherwise vLLM reports the error
+        return None
+    return connector if _own_base(connector) else None
 
 
 class _ToVllm(logging.Handler):

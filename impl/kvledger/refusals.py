@@ -1,17 +1,22 @@
 """The refusals that vLLM's configuration alone decides. They come before any weights load (`plugin.py`).
 
-A program may build vLLM's configuration by itself, so a starting connector makes the same checks again.
+A starting connector makes the same checks again. So an early check is made only if the later one would surely refuse, too.
 """
 
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import vllm
 
-from kvledger.errors import SetupError
+from kvledger.cache.plan import check_configuration
+from kvledger.cache.token_data import token_data_features
+from kvledger.errors import SetupError, UnsupportedError
 from kvledger.mooncake.host.installed import check_direct, check_protocol, installed_distribution
 from kvledger.mooncake.host.transport import check_transport
+from kvledger.mooncake.native import MooncakeClient
+from kvledger.plugin import is_inherited
 from kvledger.settings.config import Settings
+from kvledger.settings.place import settings_here
 from kvledger.settings.secret_file import read_secrets
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat
@@ -21,29 +26,58 @@ if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
 
 
-def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", settings: Settings) -> None:
-    """Runs in the process that starts the engine. `own` is kvledger's part of the transfer configuration.
+def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", connector: Any) -> None:
+    """Runs in the process that starts the engine. `own` is the part of the transfer configuration for the class `connector`.
 
     Raises:
         ConfigError: the connector would refuse this engine after the weights have loaded.
     """
-    if own is not vllm_config.kv_transfer_config:
+    if not (is_inherited(connector, "__init__") and is_inherited(connector, "__new__")):
+        return  # its constructor may still change the settings, files, variables and parts
+    settings = settings_here(own.kv_connector_extra_config, os.environ)
+    is_child, is_idle = own is not vllm_config.kv_transfer_config, moves_nothing(settings, own)
+    if vllm_config.model_config.is_encoder_decoder and not is_child:
+        return  # this engine builds no connector
+    if is_child and not any(token_data_features(vllm_config)):  # with such a feature, the engine loads nothing
         check_transfer_config(vars(vllm_config.kv_transfer_config), settings, vllm.__version__)
-    if not moves_nothing(settings, own):
+    if not is_idle:
         check_hits_are_right(vllm_config)
+    if _ranks_are_like_this_process(vllm_config):
+        read_secrets(settings)
+    if is_idle or not _serves_without_store(vllm_config):
+        _check_transfers(vllm_config, connector, settings, is_idle=is_idle)
+
+
+def _check_transfers(vllm_config: "VllmConfig", connector: Any, settings: Settings, *, is_idle: bool) -> None:
     # An engine that inherits the local store's disk tier is staged, and only that store knows whether it has one.
     is_surely_direct = settings.is_direct and not (settings.uses_local_store and settings.inherit_disk_dir)
     if is_surely_direct:
         check_sleep_mode(settings, vllm_config, tells=compat.tells_of_sleep())
-    if not _has_ranks_here(vllm_config):
+    if not _ranks_are_like_this_process(vllm_config):
         return
-    read_secrets(settings)
-    check_protocol(settings.protocol, installed_distribution())
-    check_transport(settings, os.environ)
-    if is_surely_direct:
+    if _surely_sets_up_mooncake(connector, settings):
+        check_protocol(settings.protocol, installed_distribution())
+        if not settings.device_name_per_gpu:  # otherwise each rank chooses its devices
+            check_transport(settings, os.environ)
+    if is_surely_direct and not is_idle and is_inherited(connector, "register_kv_caches"):
         device_type = vllm_config.device_config.device_type
         check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
         check_direct(device_type, installed_distribution())
+
+
+def _serves_without_store(vllm_config: "VllmConfig") -> bool:
+    """As far as the configuration shows. Other obstacles show only in the model's files or in its cache."""
+    try:
+        check_configuration(vllm_config)
+    except UnsupportedError:
+        return True
+    return False
+
+
+def _surely_sets_up_mooncake(connector: Any, settings: Settings) -> bool:
+    """A program's own client may use any transport. An engine that may join late sets up nothing while its master is down."""
+    connect = getattr(connector.parts, "connect_store", None)  # `parts` may be a property
+    return connect == MooncakeClient.connect and not settings.may_join_late
 
 
 def check_hits_are_right(vllm_config: "VllmConfig") -> None:
@@ -65,8 +99,12 @@ def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:
     return config.kv_role == "kv_consumer" and not settings.enable_lookup and not settings.save_decode_cache
 
 
-def _has_ranks_here(vllm_config: "VllmConfig") -> bool:
-    """Otherwise this host's files, devices and packages say nothing about the ranks. Ray chooses their hosts later."""
+def _ranks_are_like_this_process(vllm_config: "VllmConfig") -> bool:
+    """Otherwise the files, devices and packages that this process sees say nothing about the ranks.
+
+    Ray chooses the ranks' hosts later, and a program's own worker may prepare its host.
+    """
     parallel = vllm_config.parallel_config
     executor_is_local = parallel.distributed_executor_backend in ("uni", "mp", "external_launcher")
-    return executor_is_local and parallel.data_parallel_backend != "ray" and parallel.data_parallel_size_local > 0
+    are_here = executor_is_local and parallel.data_parallel_backend != "ray" and parallel.data_parallel_size_local > 0
+    return are_here and str(parallel.worker_cls).startswith("vllm.")

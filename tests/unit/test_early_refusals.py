@@ -1,13 +1,18 @@
 """What vLLM's own `create_engine_config` refuses for kvledger. `LLM` and `vllm serve` call it before they start an engine."""
 
+import dataclasses
 import json
+import os
 from unittest import mock
 
 import pytest
 from vllm.config import KVTransferConfig
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.engine.arg_utils import EngineArgs
 
 from kvledger import plugin
+from kvledger.assembly import Parts
+from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import SetupError
 from kvledger_conformance.engine.compat import TINY_MODEL
 from tests.support.releases import until
@@ -21,6 +26,54 @@ MLA = {"model_type": "deepseek_v2", "kv_lora_rank": 32, "qk_rope_head_dim": 16}
 
 def own(**settings):
     return OWN | {"kv_connector_extra_config": settings}
+
+
+def subclass(name, **settings):
+    return own(**settings) | {"kv_connector": name, "kv_connector_module_path": __name__}
+
+
+class Unchanged(MooncakeLedgerConnector):
+    pass
+
+
+class OwnFence(MooncakeLedgerConnector):
+    parts = Parts(record_fence=lambda _: None)
+
+
+class OwnClient(MooncakeLedgerConnector):
+    parts = Parts(connect_store=lambda *_, **__: None)
+
+
+class PartsOnDemand(MooncakeLedgerConnector):
+    parts = property(lambda _: OwnClient.parts)
+
+
+class OwnConstructor(MooncakeLedgerConnector):
+    def __init__(self, vllm_config, role, kv_cache_config):
+        super().__init__(vllm_config, role, kv_cache_config)
+
+
+class OwnSettings(OwnConstructor):
+    """A constructor may remove a setting of its own. The hooks that come earlier must not see that setting either."""
+
+    @classmethod
+    def kv_cache_access(cls, kv_transfer_config):
+        return super().kv_cache_access(KVTransferConfig(**OWN))
+
+
+class TakesTheCache(MooncakeLedgerConnector):
+    def register_kv_caches(self, kv_caches):
+        super().register_kv_caches(kv_caches)
+
+
+NO_DEVICE = {"protocol": "rdma", "device_name": "no_such_device", **MASTER}
+NO_FILE = {"secret_file": "/no/such/file"}
+OTHER = {"kv_connector": "ExampleConnector", "kv_role": "kv_both"}
+
+
+def together(*children):
+    outer = {"kv_connector_extra_config": {"connectors": list(children)}, "kv_load_failure_policy": "recompute"}
+    return under_multi_connector(None, **outer)
 
 
 def under_multi_connector(child, **outer):
@@ -58,10 +111,91 @@ def test_mla_on_a_cpu_is_refused_only_if_the_engine_would_use_the_store(configur
         (under_multi_connector(OWN), "kv_load_failure_policy"),
         (under_multi_connector(own(cache_prefx="a"), kv_load_failure_policy="recompute"), "cache_prefx"),
         (own(cache_prefx="a") | {"kv_connector_module_path": "kvledger.connector"}, "cache_prefx"),
+        (subclass("Unchanged", protocol="efa", **MASTER), "protocol"),
+        (subclass("OwnFence", protocol="efa", **MASTER), "protocol"),
+        (subclass("OwnClient", **NO_FILE), "secret_file"),
     ],
 )
 def test_a_wrong_setting_is_refused_without_cuda_graphs_too(configure, transfer, field):
     with refuses(field):
+        configure(transfer)
+
+
+@pytest.mark.parametrize(
+    ("transfer", "arguments"),
+    [
+        (subclass("OwnClient", **NO_DEVICE), {}),
+        (subclass("PartsOnDemand", **NO_DEVICE), {}),
+        (subclass("OwnConstructor", **NO_DEVICE), {}),
+        (subclass("OwnConstructor", **NO_FILE), {}),
+        (subclass("OwnSettings", a_setting_of_its_own=1), {}),
+        (together(OTHER, subclass("OwnClient", **NO_DEVICE)), {}),
+        (own(**NO_FILE), {"worker_cls": "a_program.Worker"}),
+        (own(start_without_store=True, **NO_DEVICE), {}),
+        (own(**NO_DEVICE), {"enable_prefix_caching": False, "enable_chunked_prefill": False}),
+        (own(**NO_DEVICE), {"model": {"is_encoder_decoder": True}}),
+    ],
+)
+def test_nothing_is_refused_that_the_engine_may_never_use(configure, transfer, arguments):
+    configure(transfer, **arguments)
+
+
+def test_a_child_that_may_not_load_needs_no_policy_for_failed_loads(configure, monkeypatch):
+    monkeypatch.setattr("kvledger.cache.token_data.HARMLESS_SECTIONS", frozenset())  # as after new options of vLLM
+    configure(under_multi_connector(OWN))
+
+
+@pytest.fixture
+def registered_subclass(monkeypatch):
+    monkeypatch.setitem(KVConnectorFactory._registry, "Registered", lambda: Unchanged)
+
+
+REGISTERED = OWN | {"kv_connector": "Registered"}
+
+
+@pytest.mark.usefixtures("registered_subclass")
+@pytest.mark.parametrize("transfer", [OWN, subclass("OwnConstructor"), REGISTERED, together(OTHER, together(OWN))])
+def test_vllms_offloading_may_not_replace_kvledger(configure, transfer):
+    with refuses("kv_offloading_size", 1, naming="MultiConnector"):
+        configure(transfer, kv_offloading_size=1)
+
+
+def test_a_program_that_builds_the_configuration_itself_may_not_replace_kvledger_either(configure):
+    config = configure()
+    config.cache_config.kv_offloading_size = 1
+    with refuses("kv_offloading_size"):
+        dataclasses.replace(config)
+
+
+@pytest.mark.parametrize("transfer", [None, OTHER])
+def test_vllms_offloading_works_without_kvledger(configure, transfer):
+    assert configure(transfer, kv_offloading_size=1).kv_transfer_config.kv_connector == "OffloadingConnector"
+
+
+@pytest.fixture
+def expandable(monkeypatch):
+    value = "max_split_size_mb:64,expandable_segments:True"
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", value)
+    return value
+
+
+@pytest.mark.usefixtures("registered_subclass")
+@pytest.mark.parametrize(
+    "transfer",
+    [OWN, own(transfer_mode="direct", **MASTER), subclass("OwnConstructor"), REGISTERED, together(OWN, REGISTERED)],
+)
+def test_kvledger_alone_starts_with_expandable_segments_and_changes_nothing(configure, expandable, transfer):
+    config = configure(transfer)
+    dataclasses.replace(config)  # as a rank does for a draft model
+    assert os.environ["PYTORCH_CUDA_ALLOC_CONF"] == expandable
+    assert not config.model_config.enable_cumem_allocator
+
+
+@pytest.mark.usefixtures("expandable")
+@pytest.mark.parametrize("transfer", [OTHER, together(OWN, OTHER), subclass("TakesTheCache")])
+def test_vllm_still_refuses_expandable_segments_if_other_code_gets_the_cache(configure, transfer):
+    configure()
+    with pytest.raises(ValueError, match="unset expandable_segments"):
         configure(transfer)
 
 

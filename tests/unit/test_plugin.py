@@ -104,12 +104,14 @@ def test_vllm_is_asked_for_heads_in_one_piece_where_direct_transfers_must_share_
     assert wanted(share_tp="on") is wanted(transfer_mode="direct") is None
 
 
-def test_direct_rdma_refuses_memory_that_pytorch_may_remap(monkeypatch):
-    """vLLM itself reads only PYTORCH_CUDA_ALLOC_CONF. `meta` stands for a GPU."""
-    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "expandable_segments:True")
+@pytest.mark.parametrize("variable", ["PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_HIP_ALLOC_CONF"])
+def test_direct_rdma_refuses_memory_that_pytorch_may_remap(monkeypatch, variable):
+    """vLLM thinks that PYTORCH_ALLOC_CONF wins, but PyTorch reads it last. `meta` stands for a GPU."""
+    monkeypatch.setenv("PYTORCH_ALLOC_CONF", "max_split_size_mb:64")
+    monkeypatch.setenv(variable, "garbage_collection_threshold:0.8, expandable_segments: True")
     direct = {"transfer_mode": "direct", "protocol": "rdma", "enable_lookup": False}
     (child,) = multi_connector(monkeypatch, extra=direct).sub_connectors
-    with refuses("transfer_mode", "direct", naming="expandable_segments"):
+    with refuses("transfer_mode", "direct", naming=f"expandable_segments from {variable}"):
         child.register_kv_caches({"layer0": torch.zeros(15, 4, 8, device="meta")})
 
 

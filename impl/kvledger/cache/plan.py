@@ -44,6 +44,13 @@ def _most_blocks(group: Group, extra_states: int, max_tokens: int, in_flight: in
     return -(-min(max_tokens, back + in_flight) // group.block_size) + 1
 
 
+def check_configuration(vllm_config: "VllmConfig") -> None:
+    """The checks of `plan_groups` that need no KV cache. Raises UnsupportedError."""
+    if not vllm_config.cache_config.enable_prefix_caching:
+        _check_without_local_cache(vllm_config)
+    check_launcher(vllm_config.parallel_config)
+
+
 def _check_without_local_cache(vllm_config: "VllmConfig") -> None:
     """No hit is safe where vLLM would switch prefix caching off by itself. The configuration does not say who has done so."""
     model = vllm_config.model_config
@@ -94,10 +101,8 @@ def plan_groups(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> 
             remedy="kvledger stores KV cache groups that vLLM itself reuses by prefix "
             "(full attention, MLA, sliding windows, chunks, recurrent state), and this model has others, or none",
         )
-    if not vllm_config.cache_config.enable_prefix_caching:
-        _check_without_local_cache(vllm_config)
+    check_configuration(vllm_config)
     parallel = vllm_config.parallel_config
-    check_launcher(parallel)
     ahead = vllm_config.num_prefill_lookahead_tokens
     drafting = drafting_groups(theirs) if ahead > hashed_ahead(vllm_config) else frozenset()
     context_ranks = parallel.decode_context_parallel_size

@@ -35,7 +35,13 @@ from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake.host.addresses import own_address
-from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
+from kvledger.mooncake.host.installed import (
+    check_direct,
+    check_protocol,
+    import_store,
+    installed_distribution,
+    installed_version,
+)
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
 from kvledger.mooncake.native_log import held_back
@@ -43,10 +49,10 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.loading import load_settings
-from kvledger.settings.releases import check_vllm
+from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
-from kvledger.settings.transfer_config import check_transfer_config, children_of
+from kvledger.settings.transfer_config import READ_BY_VLLM, check_transfer_config, children_of, expandable_variable
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
@@ -160,11 +166,8 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
     yield Finding(True, _VALID)
     yield from _beside_others(config, settings)
     yield from secret(settings)
-    hashes = hash_seed.describe("sha256", environ)
-    yield Finding(
-        True,
-        f"block hashes: {hashes}, unless you set --prefix-caching-hash-algo; engines must hash alike to share the cache",
-    )
+    yield from _expandable_segments(config, settings, environ)
+    yield _block_hashes(environ)
     yield from host(settings, environ)  # before Mooncake is loaded: it reads then whether the master needs IPv6
     yield from mooncake(settings)
 
@@ -205,8 +208,10 @@ def versions() -> Findings:
             f"check such a host with `kvledger doctor --storage-node`. For an engine, run: {_install()}"
         )
         return
-    check_vllm(vllm)
+    doubt = check_vllm(vllm, warns=False)
     yield Finding(True, f"{known}, vLLM {vllm}")
+    if doubt:
+        yield Finding(True, f"but {doubt}")
 
 
 def _own_versions() -> str:
@@ -305,6 +310,36 @@ def _beside_others(config: dict[str, Any], settings: Settings) -> Findings:
         yield Finding(True, f"but {warning}")
 
 
+def _expandable_segments(config: dict[str, Any], settings: Settings, environ: Mapping[str, str]) -> Findings:
+    """These are no refusals, because an argument of vLLM may lift them."""
+    variable = expandable_variable(environ)
+    if variable is None:
+        return
+    remedy = f"remove expandable_segments from {variable}, or start with --enable-cumem-allocator"
+    others = [str(name) for child in children_of(config) if (name := child.get("kv_connector")) != NAME]
+    if others and variable == READ_BY_VLLM:
+        yield Finding(True, f"but vLLM refuses {' and '.join(others)} beside expandable segments; {remedy}")
+    elif settings.is_direct and settings.protocol != "tcp":
+        yield Finding(
+            True,
+            f"but on a GPU, direct transfers over {settings.protocol} do not start with expandable segments; set "
+            f"transfer_mode to staged, {remedy}",
+        )
+
+
+def _block_hashes(environ: Mapping[str, str]) -> Finding:
+    seed = environ.get(hash_seed.VARIABLE)
+    alike = (
+        f"leave {hash_seed.VARIABLE} unset, as it is here"
+        if seed is None
+        else f"set {hash_seed.VARIABLE}={seed}, as here"
+    )
+    return Finding(
+        True,
+        f"block hashes: to share this engine's cache, other engines must {alike}, and use the same --prefix-caching-hash-algo",
+    )
+
+
 def _problem(outer: dict[str, Any], own: dict[str, Any], plugins: str | None) -> str:
     """What vLLM would refuse later, or in words that do not help."""
     name = own.get("kv_connector")
@@ -330,15 +365,10 @@ def _not_named(name: object, children: list[object]) -> str:
 
 
 def arguments_fit(engine_args: Any, environ: Mapping[str, str]) -> Findings:
-    """Does an argument of vLLM keep the engine from sharing, or put another connector in kvledger's place?"""
+    """Does an argument of vLLM keep the engine from sharing?"""
     function = str(engine_args.prefix_caching_hash_algo)
     if hash_seed.is_random(function, environ):
         yield Finding(True, f"but block hashes use {hash_seed.describe(function, environ)}")
-    if engine_args.kv_offloading_size is not None:
-        yield _wrong(
-            f"--kv-offloading-size = {engine_args.kv_offloading_size}: vLLM would replace kvledger with its own connector; "
-            f"remove the argument, or put OffloadingConnector and {NAME} under MultiConnector"
-        )
 
 
 def model_is_known(model: str, engine_args: Any = None) -> Findings:
@@ -419,6 +449,8 @@ def mooncake(settings: Settings) -> Findings:
     _check_device(settings)
     _check_integrity(settings)
     yield Finding(True, f"Mooncake loads: {' '.join(installed_distribution() or ('a custom build',))}")
+    if doubt := check_mooncake(installed_version()):
+        yield Finding(True, f"but {doubt}")
 
 
 def _check_device(settings: Settings) -> None:

@@ -221,7 +221,7 @@ def run_server(arguments: list[str], adjust: Callable[[Any], None] | None = None
             runpy.run_module("vllm.entrypoints.cli.main", run_name="__main__")
         else:
             _run_vllm_cpu(command, parser.parse_args(arguments))
-    except ConfigError as error:  # from `refusals.py`, which needs vLLM's finished configuration
+    except ConfigError as error:  # from the checks of `plugin.py`, which run while vLLM builds its configuration
         _say(f"wrong {error}")
         raise SystemExit(1) from error
 

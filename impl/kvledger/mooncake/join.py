@@ -15,6 +15,7 @@ from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.mooncake.native_setup import naming_source
 from kvledger.mooncake.own_gpu import keep_on_this_gpu
 from kvledger.mooncake.reconnecting import NO_ENGINE, ReconnectingClient, Route
 from kvledger.mooncake.trial import try_set_up
@@ -69,7 +70,8 @@ def join_for_engine(
         return join()
     try:
         if settings.may_join_late:
-            check_master(address, silence_s)
+            with naming_source(settings):
+                check_master(address, silence_s)
         client: StoreClient | None = join()
     except StoreError as error:
         if not settings.may_join_late:

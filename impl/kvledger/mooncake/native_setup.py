@@ -9,6 +9,8 @@ WRITE_SOON, EVICT_UNUSED, and MC_USE_IPV6 for a master without IPv4.
 import logging
 import os
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from kvledger.errors import StoreError
@@ -49,15 +51,29 @@ def prepare(settings: Settings, timeout_s: float, *, gives_memory: bool) -> tupl
     master = settings.master_server_address
     if master is None:
         raise StoreError("setup", None, "no master address is known; call ensure_local_store first and attach to it")
-    settle_family(master)
+    with naming_source(settings):
+        settle_family(master)
     os.environ.setdefault(REFRESH, "10")
     module = import_store()
     keep_on_this_gpu(module.MooncakeDistributedStore)
     check_protocol(settings.protocol, installed_distribution())
     prepare_transport(settings, os.environ)
-    check_master(master, timeout_s)
-    await_leader(master)
+    with naming_source(settings):
+        check_master(master, timeout_s)
+        await_leader(master)
     return module, own_address(settings, master, gives_memory=gives_memory)
+
+
+@contextmanager
+def naming_source(settings: Settings) -> Iterator[None]:
+    """Add to an error about the master's address where the user has set that address."""
+    try:
+        yield
+    except StoreError as error:
+        source = settings.sources.get("master_server_address")
+        if source is None:
+            raise
+        raise StoreError(error.operation, error.code, f"{error.remedy}; the address is from {source}") from error
 
 
 def set_up(

@@ -48,10 +48,19 @@ def build_subclass(side_class: Callable[..., Side], vllm_config: "VllmConfig", *
     side.fit_to(facts.steps_in_flight, places if facts.is_by_priority else None)
     if engine.has_core:
         side.watch_ranks(side._weights.ranks, vllm_config)  # noqa: SLF001 - this file's class
-    if store.tells_of_space:
-        side.hear_of_space(store.read_space)
-    if (record_dir := arguments["settings"].record_dir) is not None and arguments["plan"].groups:
-        side.record_requests(folder_path(record_dir), store.read_space)
+    record_dir = arguments["settings"].record_dir if arguments["plan"].groups else None
+    bind_pool = side.blocks.bind
+
+    def bind_and_finish(pool: "BlockPool") -> None:
+        """These two calls came only when the subclass could read vLLM's pool."""
+        side.blocks.bind = bind_pool
+        bind_pool(pool)
+        if store.tells_of_space:
+            side.hear_of_space(store.read_space)
+        if record_dir is not None:
+            side.record_requests(folder_path(record_dir), store.read_space)
+
+    side.blocks.bind = bind_and_finish
     return side
 
 

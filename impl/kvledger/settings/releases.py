@@ -22,8 +22,8 @@ CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
 """The first release that can seal, and the first that lets other threads run meanwhile."""
 
 
-def check_vllm(version: str, *, warns: bool = True) -> None:
-    """Raise ConfigError if this release of vLLM is too old. A newer release than was tried costs a line in the log."""
+def check_vllm(version: str, *, warns: bool = True) -> str:
+    """Raise ConfigError if this release of vLLM is too old. For an untested release, log a warning and return it."""
     first, beyond = map(text, VLLM)
     number = _number(version)
     doubt = ""
@@ -37,6 +37,7 @@ def check_vllm(version: str, *, warns: bool = True) -> None:
         doubt = f"vLLM {version} is newer than any release that kvledger was tested with ({first} and later, below {beyond})"
     if doubt and warns:
         _say_once(doubt)
+    return doubt
 
 
 def unusable_vllm(version: str, why: str) -> UnsupportedError:
@@ -50,22 +51,25 @@ def unusable_vllm(version: str, why: str) -> UnsupportedError:
     )
 
 
-def check_mooncake(version: str | None) -> None:
-    """Raise StoreError if this release of Mooncake is too old. A newer one than was tried costs a line in the log.
+def check_mooncake(version: str | None) -> str:
+    """Raise StoreError if this release of Mooncake is too old. For a newer one than was tried, log a warning and return it.
 
     None, or no number, is a build from source: whether it has what kvledger calls is asked elsewhere.
     """
     first, beyond = map(text, MOONCAKE)
     number = _number(version or "")
     if number is None:
-        return
+        return ""
     if number < MOONCAKE[0]:
         raise StoreError("import", None, f"Mooncake {version} is too old; install mooncake-transfer-engine >= {first}")
-    if number >= MOONCAKE[1]:
-        _say_once(
-            f"kvledger was never tried with Mooncake {version}; each engine tests it at its start. If that fails, install "
-            f"a release from {first} on and below {beyond}"
-        )
+    if number < MOONCAKE[1]:
+        return ""
+    doubt = (
+        f"kvledger was never tried with Mooncake {version}; each engine tests it at its start. If that fails, install "
+        f"a release from {first} on and below {beyond}"
+    )
+    _say_once(doubt)
+    return doubt
 
 
 def check_cryptography(version: str | None) -> str:

@@ -3,6 +3,7 @@
 This module needs neither vLLM nor a store.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,6 +15,18 @@ _MOONCAKE_CONNECTOR_BUG = (
     "vLLM 0.32 ends the server after the first transfer of a MooncakeConnector under MultiConnector (vLLM's issue 43828); "
     "install vLLM 0.33 or later, or use NixlConnector"
 )
+READ_BY_VLLM = "PYTORCH_CUDA_ALLOC_CONF"
+"""The only one of PyTorch's variables for which vLLM refuses connectors."""
+_ALLOCATOR_VARIABLES = (READ_BY_VLLM, "PYTORCH_HIP_ALLOC_CONF", "PYTORCH_ALLOC_CONF")
+_EXPANDABLE = re.compile(r"expandable_segments\s*:\s*(true|1)", re.IGNORECASE)
+
+
+def expandable_variable(environ: Mapping[str, str]) -> str | None:
+    """The variable that asks for PyTorch's expandable segments, if any.
+
+    Each variable counts, because PyTorch and vLLM disagree on which one wins (contract G45).
+    """
+    return next((name for name in _ALLOCATOR_VARIABLES if _EXPANDABLE.search(environ.get(name, ""))), None)
 
 
 def children_of(config: Mapping[str, Any]) -> list[dict[str, Any]]:

@@ -1,5 +1,6 @@
-"""The patches of vLLM's front end, which builds no connector and so has no hooks."""
+"""The patches of vLLM's front end and its configuration. No connector exists there, and so no hook runs."""
 
+import copy
 import functools
 import inspect
 import logging
@@ -27,6 +28,45 @@ def on_engine_config(callback: Callable[[Any], None]) -> None:
         return vllm_config
 
     EngineArgs.create_engine_config = create_and_tell
+
+
+@functools.cache
+def before_config_checks(callback: Callable[[Any], None]) -> None:
+    """Call back with each new configuration, before vLLM checks it and fills it in."""
+    from vllm.config import VllmConfig
+
+    finish = VllmConfig.__post_init__
+
+    @functools.wraps(finish)
+    def tell_and_finish(vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+        callback(vllm_config)
+        return finish(vllm_config, *args, **kwargs)
+
+    VllmConfig.__post_init__ = tell_and_finish
+
+
+@functools.cache
+def allow_expandable_segments(is_exempt: Callable[[Any], bool]) -> None:
+    """vLLM refuses each connector beside PyTorch's expandable segments, unless its cumem allocator is on (contract G45).
+
+    For an exempt configuration, that check gets a copy which names the allocator. So the environment stays as it is, and
+    the check still refuses whatever else it finds. Every process needs this, because each may check a configuration again.
+    """
+    from vllm.config import VllmConfig
+
+    verify = getattr(VllmConfig, "_verify_kv_transfer_compat", None)
+    if verify is None:  # the plugin must not stop an engine that has no connector
+        return
+
+    @functools.wraps(verify)
+    def verify_a_copy(vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
+        if vllm_config.model_config is not None and is_exempt(vllm_config):
+            vllm_config = copy.copy(vllm_config)
+            vllm_config.model_config = copy.copy(vllm_config.model_config)
+            vllm_config.model_config.enable_cumem_allocator = True
+        return verify(vllm_config, *args, **kwargs)
+
+    VllmConfig._verify_kv_transfer_compat = verify_a_copy  # noqa: SLF001
 
 
 def filter_config_files(parser_class: Any, keep: Callable[[list[str]], list[str]]) -> None:

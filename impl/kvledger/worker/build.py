@@ -1,12 +1,12 @@
 """Builds a rank's side from vLLM's configuration, and refuses what its transfers cannot do."""
 
 import logging
+import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
-from vllm.device_allocator.alloc_conf import expandable_segments_enabled_from_env
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
 
 from kvledger.cache.copies import check_copies
@@ -27,6 +27,7 @@ from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
 from kvledger.settings.config import Settings
+from kvledger.settings.transfer_config import expandable_variable
 from kvledger.tiers.kinds import tiers_of
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence
@@ -180,15 +181,16 @@ def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bo
 def check_allocator(protocol: str, device_type: str, *, cumem: bool) -> None:
     """For direct transfers: a network card keeps using the pages that were registered, also after PyTorch has remapped them.
 
-    vLLM refuses this only for PYTORCH_CUDA_ALLOC_CONF. Its `cumem` allocator does not use expandable segments.
+    This replaces vLLM's own check, which refuses any connector. vLLM's `cumem` allocator does not use expandable segments.
 
     Raises:
         ConfigError: the KV cache may lie in expandable segments.
     """
-    if protocol != "tcp" and device_type != "cpu" and not cumem and expandable_segments_enabled_from_env():
+    variable = expandable_variable(os.environ)
+    if variable and protocol != "tcp" and device_type != "cpu" and not cumem:
         raise ConfigError(
             field="transfer_mode",
             value="direct",
             remedy="PyTorch may remap the registered KV cache; set transfer_mode to staged, remove expandable_segments "
-            "from PYTORCH_ALLOC_CONF, or start with --enable-cumem-allocator",
+            f"from {variable}, or start with --enable-cumem-allocator",
         )

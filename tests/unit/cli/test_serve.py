@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from vllm import AsyncEngineArgs
 
 from kvledger.cli import serve
 from kvledger.cli.serve import split_arguments
@@ -147,6 +148,12 @@ def test_vllms_sub_command_gets_what_a_file_with_dotted_keys_says(served, tmp_pa
     ("argument", "said"), [("--kv-offloading-size=1", "MultiConnector"), ("--max-model-len=32k", "max_model_len")]
 )
 def test_an_argument_that_cannot_work_is_refused_with_its_own_cause(served, capsys, monkeypatch, argument, said):
+    def begin_as_the_server_does(options):
+        options.model = options.model_tag
+        AsyncEngineArgs.from_cli_args(options).create_engine_config()
+
+    command = importlib.import_module(serve.SERVER).ServeSubcommand
+    monkeypatch.setattr(command, "cmd", staticmethod(begin_as_the_server_does))
     monkeypatch.delenv("VLLM_ALLOW_LONG_MAX_MODEL_LEN", raising=False)  # the benchmarks set it when they are imported
     with pytest.raises(SystemExit):
         served(argument)
