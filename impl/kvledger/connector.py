@@ -153,7 +153,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def check_engine(cls, vllm_config: "VllmConfig", own: "KVTransferConfig") -> None:
         """No hook of vLLM: `plugin.py` calls this before the weights load. `own` is this connector's configuration."""
         share_vllm_logging()
-        check_before_weights(vllm_config, own, settings_here(own.kv_connector_extra_config, os.environ))
+        check_before_weights(vllm_config, own, cls)
         model = vllm_config.model_config
         if model.is_encoder_decoder and own is vllm_config.kv_transfer_config:
             # vLLM's scheduler would fail, even with a connector that does nothing.
@@ -243,7 +243,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             side.time_loads(meta.load_seconds)
             side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
             side.lose(meta.dead_kinds)
-            side.heard.of_ranks.update(meta.problems)
+            side.heard_problems.of_ranks.update(meta.problems)
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))

@@ -20,6 +20,7 @@ from kvledger.settings.place import settings_here
 from kvledger.settings.secret_file import read_secrets
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger.vllm_glue import compat
+from kvledger.without_store import check_not_required
 from kvledger.worker.build import check_allocator, check_sleep_mode
 
 if TYPE_CHECKING:
@@ -44,7 +45,12 @@ def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", con
         check_hits_are_right(vllm_config)
     if _ranks_are_like_this_process(vllm_config):
         read_secrets(settings)
-    if is_idle or not _serves_without_store(vllm_config):
+    try:
+        if not is_idle:
+            check_configuration(vllm_config)  # other obstacles show only in the model's files or in its cache
+    except UnsupportedError as obstacle:
+        check_not_required(settings, obstacle)
+    else:
         _check_transfers(vllm_config, connector, settings, is_idle=is_idle)
 
 
@@ -63,15 +69,6 @@ def _check_transfers(vllm_config: "VllmConfig", connector: Any, settings: Settin
         device_type = vllm_config.device_config.device_type
         check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
         check_direct(device_type, installed_distribution())
-
-
-def _serves_without_store(vllm_config: "VllmConfig") -> bool:
-    """As far as the configuration shows. Other obstacles show only in the model's files or in its cache."""
-    try:
-        check_configuration(vllm_config)
-    except UnsupportedError:
-        return True
-    return False
 
 
 def _surely_sets_up_mooncake(connector: Any, settings: Settings) -> bool:

@@ -325,10 +325,10 @@ class Sides:
         # A rank tells of its late join only with its first report. The lookups know of theirs in an idle engine, too.
         known_better = {state.NOT_JOINED} if self.settings.enable_lookup else set()
         for rank, problems, self_test in self._ask_ranks("after_start"):
-            side.heard.last_save = max(side.heard.last_save, self_test)
-            side.heard.of_ranks[rank] = problems - known_better
+            side.heard_problems.last_save = max(side.heard_problems.last_save, self_test)
+            side.heard_problems.of_ranks[rank] = problems - known_better
         if self._has_lost_loads:
-            side.heard.lasting.add(state.LOADS_OFF)
+            side.heard_problems.lasting.add(state.LOADS_OFF)
 
     def _make_rank(self) -> RankSide:
         parts = self._parts
@@ -363,7 +363,7 @@ class Sides:
 
     def _last_event(self) -> object:
         side = self.scheduler
-        return side is not None and (side.confirmed.marks.last_step, side.problems())
+        return side is not None and (side.confirmed.marks.last_step, side.cache_problems())
 
     def _observe_cache(self, side: SchedulerSide, manager: "KVCacheManager") -> None:
         observer, settings = side.observer, self.settings
@@ -414,10 +414,10 @@ class Sides:
 
 def _say_state(side: SchedulerSide) -> None:
     """The last line of a start."""
-    if problems := side.problems():
-        logger.warning("kvledger: the cache is %s. The store %s", state.describe(problems), side.store_size)
+    if problems := side.cache_problems():
+        logger.warning("kvledger: the cache is %s. The store %s", state.describe(problems), side.store_size_text)
     else:
-        logger.info("kvledger: the store is ready, and %s", side.store_size)
+        logger.info("kvledger: the store is ready, and %s", side.store_size_text)
 
 
 def _server_id(vllm_config: "VllmConfig") -> str:

@@ -39,7 +39,7 @@ def _in_store(fault, _config):
 
 
 threads_die = partial(_in_store, Fault(operation="put", error=SystemExit()))
-puts_fail = partial(_in_store, Fault(operation="put", code=int(Code.INTERNAL_ERROR)))
+puts_fail = partial(_in_store, Fault(operation="put", code=int(Code.TENANT_NOT_REGISTERED)))
 puts_hang = partial(_in_store, Fault(operation="put", gate=Gate()))
 objects_vanish = partial(_in_store, Fault(operation="get", code=int(Code.OBJECT_NOT_FOUND)))
 
@@ -50,8 +50,8 @@ def weights_on_s3(config):
 
 
 def new_option_of_vllm(config):
-    """The real option, `--enable-return-routed-experts`, needs a GPU. vLLM no longer reads this section of its configuration."""
-    config.weight_transfer_config = make_dataclass("Section", ["return_scores"])(return_scores=True)
+    """The real option, `--enable-return-routed-experts`, needs a GPU. So an unused section of the configuration gets another."""
+    config.weight_transfer_config = make_dataclass("Section", ["backend", "return_scores"])("nccl", True)
 
 
 def slow_disk(_config):

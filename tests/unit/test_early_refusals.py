@@ -218,6 +218,13 @@ def test_an_encoder_decoder_model_gets_no_connector_because_vllms_scheduler_allo
     assert caplog.text.count("serves without the store") == 1
 
 
+def test_require_store_refuses_what_the_configuration_shows_before_the_weights_load(configure):
+    both_off = {"enable_prefix_caching": False, "enable_chunked_prefill": False}
+    configure(**both_off)
+    with refuses("enable_prefix_caching", naming="require_store"):
+        configure(own(require_store=True), **both_off)
+
+
 def test_the_front_end_exports_the_state_of_an_encoder_decoder_model(configure):
     from prometheus_client import REGISTRY
     from vllm.v1.metrics.loggers import PrometheusStatLogger

@@ -137,7 +137,7 @@ class SchedulerSide(OldSchedulerCalls):
         self.observer = context.observer
         self._contained = context.faults.contained
         self.sharing = Sharing(keys, engine.facts.hash_algorithm)
-        self.heard = HeardProblems()
+        self.heard_problems = HeardProblems()
         self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)
         self._copy_check = CopyCheck(plan, keys.group_of)
@@ -149,7 +149,7 @@ class SchedulerSide(OldSchedulerCalls):
         if context.writes_back:
             self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
         store = store or Store()
-        self.store_size = store.size
+        self.store_size_text = store.size
         # Write-back saves a prompt's end first, and vLLM's cache still has the beginning.
         self.save_limit = SaveLimit(context, 0 if context.writes_back else store.limiting_bytes, store.read_space)
         self._saves = Saves(
@@ -458,7 +458,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._copy_check.answer(samples)
         if self._copy_check.difference and not known_before:
             self._never = frozenset(Kind)
-            self.heard.lasting.add(cache_state.RANKS_DIFFER)
+            self.heard_problems.lasting.add(cache_state.RANKS_DIFFER)
             meaning = (
                 f"{self._copy_check.difference}, although vLLM's configuration makes them copies. This engine has "
                 "stored nothing of that group, and neither stores nor loads any more. Restart it with "
@@ -530,7 +530,7 @@ class SchedulerSide(OldSchedulerCalls):
                 self._forget(old, self._clock(), ())
             return
         if settled.result is not Result.DROPPED:
-            self.heard.last_save = settled.result
+            self.heard_problems.last_save = settled.result
         self._upkeep.saved(settled, self._admissions.get(settled.request_id))
         self._hits.saved(settled.job)
         if removed := self._saves.settle(settled):
@@ -546,7 +546,7 @@ class SchedulerSide(OldSchedulerCalls):
         for kind in sorted(kinds - self._never, key=str):
             meaning = "a rank cannot run them any more, see its log; restart vLLM"
             self.observer.faults.record(f"no more {kind.value} jobs", meaning, level=logging.ERROR)
-            self.heard.lasting.add(cache_state.THREAD_DOWN)
+            self.heard_problems.lasting.add(cache_state.THREAD_DOWN)
         self._never |= kinds
 
     # -- end a request -----------------------------------------------------
@@ -669,9 +669,9 @@ class SchedulerSide(OldSchedulerCalls):
         marks = self.confirmed.marks.view()
         return SideView(self._ledger.view(), self._hits.waiting(), len(self._admissions), saving, marks)
 
-    def problems(self) -> set[cache_state.Problem]:
+    def cache_problems(self) -> set[cache_state.Problem]:
         """All that keeps the cache from working fully now."""
-        problems = self.heard.present()
+        problems = self.heard_problems.present()
         problems.update(problem for tier in self.tiers if (problem := tier.problem(writes=False)))
         if self._lookups is not None:
             problems |= self._lookups.problems()
@@ -687,7 +687,7 @@ class SchedulerSide(OldSchedulerCalls):
         never = sorted(kind.value for kind in self._never)
         own = {"never": never, "loads_declined": self._hits.declined, "namespace": self.keys.namespace}
         lookups = self._lookups.snapshot() if self._lookups is not None else {}
-        return self.observer.snapshot() | own | {"lookups": lookups} | cache_state.for_snapshot(self.problems())
+        return self.observer.snapshot() | own | {"lookups": lookups} | cache_state.for_snapshot(self.cache_problems())
 
     def telemetry(self) -> Figures:
         """News for vLLM's stats; empty in most steps. vLLM asks once at the end of each step."""
@@ -697,7 +697,7 @@ class SchedulerSide(OldSchedulerCalls):
         with self._contained("metrics, events or recording"):
             of_lookups = self._lookups.readings() if self._lookups is not None else {}
             figures = self.observer.telemetry(of_lookups, self._hits.declined, self._clock())
-            figures |= self._state_gauge.news(self.problems())
+            figures |= self._state_gauge.news(self.cache_problems())
             return figures | self.sharing.news(self._ledger.epoch, private=self._weights.epochs.alone)
         return {}
 
