@@ -30,6 +30,9 @@ def compiled_play() -> Play:
     def class_with(original: type, *fields: tuple[str, object]) -> type:
         methods: dict[str, object] = dict(inspect.getmembers(original, inspect.isfunction))
         methods["__init__"] = lambda _: None
+        # From Python 3.13 on, numba expects what only a `class` statement adds.
+        for name in {"__firstlineno__", "__static_attributes__"} & vars(original).keys():
+            methods[name] = vars(original)[name]
         compiled: type = jitclass(type(f"Compiled{original.__name__}", (), methods), fields)
         return compiled
 
