@@ -13,6 +13,7 @@ import logging
 import sys
 
 from kvledger.compiled import Compiled
+from kvledger.mooncake.host.installed import NON_CUDA, has_wheel
 from kvledger.mooncake.linked_calls import address_of, call_pointer
 
 logger = logging.getLogger(__name__)
@@ -60,10 +61,11 @@ def keep_on_this_gpu(native_class: type) -> None:
     try:
         _wrap(library, path, device)
     except Exception as error:  # noqa: BLE001 - the transfers work without the wrapper
+        other_wheel = f", or install {NON_CUDA}" if has_wheel(NON_CUDA) else ""
         logger.warning(
             "kvledger: Mooncake may take about 0.5 GB of GPU 0 for this rank, because its CUDA calls cannot be kept on "
-            "GPU %d (%.200r); install mooncake-transfer-engine-non-cuda, or lower --gpu-memory-utilization",
-            device, error,
+            "GPU %d (%.200r); lower --gpu-memory-utilization%s",
+            device, error, other_wheel,
         )  # fmt: skip
 
 

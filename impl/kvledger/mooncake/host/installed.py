@@ -9,6 +9,7 @@ import importlib.metadata
 import importlib.util
 import os
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -30,6 +31,10 @@ _DISTRIBUTIONS = (
     "mooncake-transfer-engine-npu",
 )
 _CUDA_DISTRIBUTIONS = {"12": "mooncake-transfer-engine", "13": "mooncake-transfer-engine-cuda13"}
+NON_CUDA = "mooncake-transfer-engine-non-cuda"
+# The wheels that PyPI has for Python 3.14, as of Mooncake 0.3.14. The others end at this Python.
+_FOR_NEWER_PYTHONS = (*_CUDA_DISTRIBUTIONS.values(), "mooncake-transfer-engine-rocm")
+_LAST_PYTHON_OF_OTHERS = (3, 13)
 # Protocols that have wheels of their own; elsewhere Mooncake takes another one, or needs 22 s to say no.
 _FLAVOUR_OF_PROTOCOL = {"efa": "efa", "ascend": "npu", "hip": "rocm", "musa": "musa"}
 # What the wheels link and do not bring, and the Debian packages that have it. Only those for CUDA want libmlx5.
@@ -123,6 +128,19 @@ def master_binary() -> Path:
     return binary
 
 
+def has_wheel(distribution: str) -> bool:
+    """Whether this Python can install the distribution. A remedy must not name another one."""
+    return sys.version_info[:2] <= _LAST_PYTHON_OF_OTHERS or distribution in _FOR_NEWER_PYTHONS
+
+
+def _to_install(*distributions: str) -> str:
+    """These alternatives for a remedy, with the Python that they need if ours has none of them."""
+    if available := [name for name in distributions if has_wheel(name)]:
+        return " or ".join(available)
+    python = f"Python {text(_LAST_PYTHON_OF_OTHERS)} (there is no such wheel for Python {text(sys.version_info[:2])})"
+    return f"{' or '.join(distributions)} in an environment with {python}"
+
+
 def _import_remedy(message: str) -> str:
     wanted = text(MOONCAKE[0])
     if any(library in message for library in _SYSTEM_LIBRARIES):
@@ -135,15 +153,18 @@ def _import_remedy(message: str) -> str:
         return (
             f"the installed Mooncake is built for CUDA {cuda[1]}, which is not here; uninstall it and install the one "
             f"for this CUDA: {' or '.join(others)} >= {wanted} (pip install 'kvledger[cuda12]' or 'kvledger[cuda13]', "
-            f"by the CUDA of torch.version.cuda), or mooncake-transfer-engine-non-cuda with staged transfers ({message})"
+            f"by the CUDA of torch.version.cuda), or, for staged transfers, {_to_install(NON_CUDA)} ({message})"
         )
     if "libcuda.so" in message:
         return (
             "the installed Mooncake needs the NVIDIA driver's libcuda.so.1; make the driver visible here (for a "
-            f"container: --gpus), or install mooncake-transfer-engine-non-cuda instead ({message})"
+            f"container: --gpus), or replace it with {_to_install(NON_CUDA)} ({message})"
         )
     if "No module named 'mooncake" in message:
-        return f"install mooncake-transfer-engine (CUDA 12), -cuda13 or -non-cuda >= {wanted} ({message})"
+        return (
+            f"install mooncake-transfer-engine (CUDA 12) or -cuda13 >= {wanted}, or without a GPU "
+            f"{_to_install(NON_CUDA)} ({message})"
+        )
     return f"the installed Mooncake package does not load ({message})"
 
 
@@ -179,8 +200,8 @@ def check_protocol(protocol: str, distribution: tuple[str, str] | None) -> None:
         raise ConfigError(
             field="protocol",
             value=protocol,
-            remedy=f"{distribution[0]} {distribution[1]} is built without it; install {' or '.join(wheels)} in its "
-            "place, or use 'tcp' or 'rdma'",
+            remedy=f"{distribution[0]} {distribution[1]} is built without it; replace it with {_to_install(*wheels)}, "
+            "or use 'tcp' or 'rdma'",
         )
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvledger.errors import StoreError
+from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host import installed
 from kvledger.mooncake.host.installed import check_direct, check_protocol, import_store, installed_distribution
 from tests.unit.refusals import refuses
@@ -45,6 +45,26 @@ def test_a_mooncake_that_does_not_load_names_what_to_install(error: str, remedy:
     with pytest.raises(StoreError, match=error) as caught:
         import_store(load)
     assert remedy in caught.value.remedy
+
+
+@pytest.mark.parametrize("minor", [13, 14])
+@pytest.mark.parametrize("error", ["No module named 'mooncake'", "libcuda.so.1: no file", "libcudart.so.12: no file"])
+def test_a_remedy_names_the_python_that_the_wheel_without_cuda_needs(monkeypatch, error: str, minor: int) -> None:
+    def load(_: str) -> Any:
+        raise ImportError(error)
+
+    monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=(3, minor, 0)))
+    with pytest.raises(StoreError, match="non-cuda") as caught:
+        import_store(load)
+    assert ("non-cuda in an environment with Python 3.13" in caught.value.remedy) == (minor == 14)
+
+
+@pytest.mark.parametrize(("protocol", "has_wheel"), [("efa", False), ("ascend", False), ("hip", True)])
+def test_the_remedy_for_a_protocol_exists_on_python_3_14(monkeypatch, protocol: str, has_wheel: bool) -> None:
+    monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=(3, 14, 0)))
+    with pytest.raises(ConfigError) as caught:
+        check_protocol(protocol, wheel("-cuda13"))
+    assert ("Python 3.13" in str(caught.value)) != has_wheel
 
 
 def test_a_cuda_runtime_that_pip_has_installed_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
