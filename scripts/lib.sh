@@ -10,6 +10,10 @@ readonly ROOT
 readonly WITH_CUDA=${KVLEDGER_DEV_CUDA:-}
 readonly VENV="${KVLEDGER_DEV_VENV:-$ROOT/.venv}${WITH_CUDA:+-cuda}"
 readonly LOG="$ROOT/.cache/setup.log"
+readonly NEWEST_PYTHON=3.14
+# Mooncake's wheel without CUDA exists for no Python after 3.13.
+if [ -n "$WITH_CUDA" ]; then readonly NEWEST_FOR_SETUP=$NEWEST_PYTHON; else readonly NEWEST_FOR_SETUP=3.13; fi
+readonly PYTHONS=(python3 python3.14 python3.13 python3.12 python3.11)
 
 # Where CPU builds of torch are, if pip's own index has none. Setting up reads it, and so does the conformance suite for
 # its environments per vLLM release.
@@ -40,17 +44,38 @@ install_packages() {
         fail "$EXIT_SETUP" "apt-get could not install $*" "see $LOG" "install them by hand, then run ./dev setup"
 }
 
-# Prints a Python of at least 3.11: $PYTHON, or the first that fits.
+# is_python COMMAND NEWEST: whether it runs, and is a Python from 3.11 to NEWEST.
+is_python() {
+    "$1" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (${2/./, }))" 2>/dev/null
+}
+
+# Prints a Python of at least 3.11, which is enough for a help text: $PYTHON, or the first that fits.
 find_python() {
+    first_python 3.99 || fail "$EXIT_MISSING" "no Python 3.11 or newer" "tried ${PYTHON:+$PYTHON }${PYTHONS[*]}" \
+        "install one (Debian, Ubuntu: apt-get install python3 python3-venv) or name it: PYTHON=/path/to/python3 ./dev …"
+}
+
+# Prints a Python for which all packages of $VENV exist.
+find_python_for_setup() {
+    local newest=$NEWEST_FOR_SETUP why="Mooncake's wheel without CUDA exists for no later Python"
+    if [ -n "$WITH_CUDA" ]; then why="kvledger is tested with no later Python"; fi
+    if [ -n "${PYTHON:-}" ] && ! is_python "$PYTHON" "$newest"; then
+        fail "$EXIT_MISSING" "PYTHON=$PYTHON is no Python 3.11 to $newest" "$why" "name another Python, or unset PYTHON"
+    fi
+    first_python "$newest" || fail "$EXIT_MISSING" "no Python 3.11 to $newest" "tried ${PYTHONS[*]}; $why" \
+        "install one (for example: uv python install $newest) or name it: PYTHON=/path/to/python$newest ./dev …"
+}
+
+# first_python NEWEST
+first_python() {
     local candidate
-    for candidate in ${PYTHON:+"$PYTHON"} python3 python3.13 python3.12 python3.11; do
-        if "$candidate" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; then
+    for candidate in ${PYTHON:+"$PYTHON"} "${PYTHONS[@]}"; do
+        if is_python "$candidate" "$1"; then
             command -v "$candidate"
             return
         fi
     done
-    fail "$EXIT_MISSING" "no Python 3.11 or newer" "tried ${PYTHON:-} python3 python3.13 python3.12 python3.11" \
-        "install one (Debian, Ubuntu: apt-get install python3 python3-venv) or name it: PYTHON=/path/to/python3 ./dev …"
+    return 1
 }
 
 # take_releases OPTIONS ARGUMENT...: takes those of --vllm and --mooncake that OPTIONS names out of the arguments, up to a "--".

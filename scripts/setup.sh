@@ -2,7 +2,7 @@
 # Sets up .venv: vLLM for CPU, Mooncake, kvledger itself (editable) and the test tools.
 # With KVLEDGER_DEV_CUDA set, it sets up .venv-cuda with the builds for CUDA.
 # Usage: scripts/setup.sh [--force | --upgrade]     (`./dev setup`; the other verbs call it too)
-# Needs: bash, Python >= 3.11, a package index. Done once: a stamp in .venv remembers what was installed.
+# Needs: bash, Python 3.11 to 3.13 (for CUDA also 3.14), a package index. Done once: a stamp in .venv remembers what was installed.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -122,6 +122,10 @@ install_for_cuda() {
 set_up() {
     local python=$1 started=$SECONDS
     local -a missing
+    if [ -x "$VENV/bin/python" ] && ! is_python "$VENV/bin/python" "$NEWEST_FOR_SETUP"; then
+        fail "$EXIT_SETUP" "$VENV has $("$VENV/bin/python" --version)" "its packages need Python 3.11 to $NEWEST_FOR_SETUP" \
+            "rm -r $VENV, then ./dev setup, which will use $python"
+    fi
     mapfile -t missing < <(missing_packages "$python")
     say "[1/$STEPS] system packages, virtual environment ($("$python" --version))"
     if ((${#missing[@]})); then install_packages "${missing[@]}"; fi
@@ -144,7 +148,7 @@ main() {
     if [ -z "$force" ] && [ "$(cat "$STAMP" 2>/dev/null)" = "$(fingerprint)" ]; then return; fi
     : >"$LOG"
     local python
-    python=$(find_python)
+    python=$(find_python_for_setup)
     set_up "$python" "$force"
 }
 

@@ -67,6 +67,45 @@ def test_no_python(tmp_path: Path) -> None:
     assert "\n\nhint: " in run.stderr
 
 
+def with_pythons(
+    folder: Path, pythons: dict[str, int], script: str, **variables: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a script on a host that has only these commands for Python, each of which claims its minor version."""
+    for tool in ("bash", "dirname", "env"):
+        (folder / tool).symlink_to(f"/usr/bin/{tool}")
+    for name, minor in pythons.items():
+        claim = f"import sys; sys.version_info = (3, {minor}, 0); exec(sys.argv[1])"
+        (folder / name).write_text(f'#!/bin/sh\nexec {sys.executable} -c "{claim}" "$2"\n')
+        (folder / name).chmod(0o755)
+    command = [folder / "bash", "-euc", f". scripts/lib.sh; {script}"]
+    variables |= {"PATH": str(folder)}
+    return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True, check=False, timeout=60)
+
+
+@pytest.mark.parametrize(
+    ("pythons", "variables", "chosen"),
+    [
+        ({"python3": 12, "python3.13": 13}, {}, "python3"),
+        ({"python3": 14, "python3.14": 14, "python3.13": 13}, {}, "python3.13"),
+        ({"python3": 10, "python3.14": 14, "python3.11": 11}, {}, "python3.11"),
+        ({"python3": 14, "own": 12}, {"PYTHON": "own"}, "own"),
+        ({"python3": 14, "python3.13": 13}, {"KVLEDGER_DEV_CUDA": "1"}, "python3"),
+    ],
+)
+def test_set_up_takes_a_python_for_which_its_packages_exist(tmp_path: Path, pythons, variables, chosen) -> None:
+    assert with_pythons(tmp_path, pythons, "find_python_for_setup", **variables).stdout == f"{tmp_path / chosen}\n"
+
+
+@pytest.mark.parametrize(
+    ("pythons", "variables"), [({"python3": 14}, {}), ({"python3": 13, "own": 14}, {"PYTHON": "own"})]
+)
+def test_set_up_says_why_it_cannot_use_python_3_14(tmp_path: Path, pythons, variables) -> None:
+    run = with_pythons(tmp_path, pythons, "find_python_for_setup", **variables)
+    assert run.returncode == 4
+    assert "no Python 3.11 to 3.13" in run.stderr
+    assert "wheel without CUDA" in run.stderr
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
