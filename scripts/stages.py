@@ -21,6 +21,21 @@ LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
 ALL_MODELS = Stage("all but the deep models (TLC)", MODELS)
 ALL_CUDA = Stage("the CUDA code", ("scripts/cuda.sh",), ("--deep",))
+NEWEST_PYTHON = Stage(
+    "the Python of vLLM's image",
+    ("scripts/newest_python.sh", "-q", "--durations=8"),
+    (
+        "--jobs=2",
+        "tests/unit",
+        "tests/integration/test_cli.py",
+        "tests/integration/test_engine_events.py",
+        "tests/integration/test_folder.py",
+        "tests/integration/test_local_store.py",
+        "tests/integration/test_metrics.py",
+        "tests/integration/test_shared_memory.py",
+        "tests/e2e/test_restart.py",
+    ),
+)
 IN_VENV = "not gpu and not published and not release"
 ON_NEWEST = "vllm_interface or published or needs_newest_vllm"
 
@@ -105,6 +120,7 @@ def nightly() -> Lanes:
             pytest("real engines", "--long", marker="e2e and not release", jobs=1),
             pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
             fleet_on_newest_mooncake("--deep"),
+            NEWEST_PYTHON,
             Stage(f"fleets on Mooncake {MOONCAKE}, 20 minutes", compare(20, "--fleets", "--mooncake", MOONCAKE)),
         ],
         [

@@ -38,6 +38,7 @@ from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.syscalls import pidfd_open
 from tests.support.limits import HANG_S
 from tests.support.processes import environment, frozen, python
 
@@ -66,7 +67,7 @@ class Exits:
     """Waits for the end of processes that are nobody's children here."""
 
     def __init__(self, *pids: int) -> None:
-        self._descriptors = [os.pidfd_open(pid) for pid in pids]
+        self._descriptors = [pidfd_open(pid) for pid in pids]
 
     def wait(self, timeout_s: float) -> bool:
         """Whether all have ended within the time."""
@@ -404,7 +405,7 @@ ways = [
     (["unshare", "--mount", "sh", "-c", PRIVATE + ' && exec "$@"', "sh"], {{}}),  # PrivateTmp
 ]
 for before, environment in ways:
-    environment |= {{"PYTHONPATH": os.environ["PYTHONPATH"], "PATH": os.environ["PATH"]}}
+    environment |= {{name: os.environ[name] for name in ("PYTHONPATH", "PATH", "LD_LIBRARY_PATH") if name in os.environ}}
     subprocess.run([*before, sys.executable, "-c", {JOIN!r}], env=environment, check=True, timeout=100)
 from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import find_local_store

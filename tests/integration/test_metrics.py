@@ -206,7 +206,9 @@ def test_as_a_child_of_multi_connector_the_same_arrives():
 def test_faults_of_the_store_clients_themselves_are_exported(seen):
     engine, front = seen()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(type(engine.clients["rank0"]._inner._native), "batch_is_exist", lambda *_: None)
+        native = type(engine.clients["rank0"]._inner._native)
+        for method in {"batch_is_exist", "batch_probe_key"} & set(dir(native)):  # Mooncake 0.3.13 lacks the second
+            patch.setattr(native, method, lambda *_: None)
         engine.serve("a", PROMPT)
     assert all(front.value("faults_total", rank=rank, fault="exists malformed answer") for rank in ("0", "scheduler"))
 

@@ -17,6 +17,8 @@ from multiprocessing.connection import Connection, Pipe, wait
 import pytest
 from _pytest.runner import runtestprotocol
 
+from kvledger.syscalls import pidfd_open
+
 END_TIMEOUT_S = 60.0
 """How long an interrupted fork may take to end its stores and engines."""
 
@@ -97,7 +99,7 @@ class Fork:
     def end(self) -> None:
         """Interrupt the fork, and wait while it ends its fixtures."""
         os.kill(self._pid, signal.SIGINT)
-        with open(os.pidfd_open(self._pid), "rb") as process:
+        with open(pidfd_open(self._pid), "rb") as process:
             if not wait([process], END_TIMEOUT_S):
                 os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)

@@ -71,7 +71,8 @@ def test_a_child_of_multi_connector_starts_where_core_recomputes_or_the_child_ne
 
 
 def test_direct_transfers_of_device_memory_are_refused_when_the_caches_are_registered(monkeypatch):
-    """With the wheel that the tests run with, which cannot address a device; `meta` stands for one."""
+    """The wheel without CUDA cannot address a device; `meta` stands for one."""
+    monkeypatch.setattr(build, "installed_distribution", lambda: ("mooncake-transfer-engine-non-cuda", "0.3.13"))
     direct = {"transfer_mode": "direct", "enable_lookup": False}
     (child,) = multi_connector(monkeypatch, extra=direct).sub_connectors
     with refuses("transfer_mode", "direct", naming="meta"):

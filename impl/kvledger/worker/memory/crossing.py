@@ -2,6 +2,9 @@
 
 Called from Python, each operator and each view would drop and take the interpreter lock, some 45 times for 64 MiB. TorchScript
 runs the same operators in one call without that lock. It compiles no kernel here. Without TorchScript the function runs as it is.
+
+PyTorch warns that it does not support TorchScript on Python 3.14. What may break there is the reading of Python's source,
+which ends in an error and so in the plain function. The nightly tests on that Python check that the script is still made.
 """
 
 import functools

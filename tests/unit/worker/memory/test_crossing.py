@@ -79,6 +79,11 @@ def test_a_torch_that_cannot_run_a_script_as_it_is_written_gets_the_plain_functi
     assert crossing.cross_without_lock.__wrapped__() is crossing.cross
 
 
+def test_torchscript_still_works_with_this_python_and_pytorch():
+    """Otherwise the other tests would silently check the plain function twice."""
+    assert crossing.cross_without_lock() is not crossing.cross
+
+
 def test_the_script_is_made_once():
     assert crossing.cross_without_lock() is crossing.cross_without_lock()
 
