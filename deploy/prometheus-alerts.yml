@@ -60,6 +60,8 @@ groups:
         expr: label_join(ray_vllm_kvledger_hits_declined_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:kvledger_hit_tokens_total
         expr: label_join(ray_vllm_kvledger_hit_tokens_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:kvledger_other_connector_tokens_total
+        expr: label_join(ray_vllm_kvledger_other_connector_tokens_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:kvledger_compute_saved_seconds_total
         expr: label_join(ray_vllm_kvledger_compute_saved_seconds_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:kvledger_superseded_objects_total

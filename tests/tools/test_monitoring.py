@@ -1,7 +1,8 @@
-"""Dashboard, alerts and pages name only metrics that exist; each alert fires in its situation, is silent else, and is explained.
+"""Dashboard, alerts and pages name only metrics that exist, and each alert is explained.
 
 What exists is what vLLM's own logger registers, with kvledger as its connector. Whether the expressions are right,
-Prometheus' own promtool says.
+Prometheus' own promtool says. tests/e2e/test_alerts.py fires each alert with a real fault; this file has the cases that need
+hours of history or an engine of an earlier release.
 """
 
 import json
@@ -29,7 +30,9 @@ DASHBOARD = ROOT / "deploy/grafana-dashboard.json"
 PAGE = ROOT / "docs/guides/monitoring.md"
 SOURCES = [RULES, DASHBOARD, PAGE, ROOT / "docs/reference/metrics.md"]
 
-ALERTS: list[dict[str, Any]] = [rule for g in yaml.safe_load(RULES.read_text())["groups"] for rule in g["rules"]]
+ALERTS: list[dict[str, Any]] = [
+    rule for g in yaml.safe_load(RULES.read_text())["groups"] for rule in g["rules"] if "alert" in rule
+]
 QUERIES = [t["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for t in panel.get("targets", [])]
 FROM_SCRAPING = {"job", "instance", "le", "model_name", "engine"}
 
@@ -102,33 +105,11 @@ WELL = {
 }
 """Three hours of an engine with a full store and a few losses, one sample a minute: nothing to wake anybody for."""
 
-ILL = {
-    "KvledgerWrongBytes": {'faults_total{rank="0",fault="get wrong checksum"}': "_x170 1x10"},
-    "KvledgerNaN": {'faults_total{rank="0",fault="NaN in KV"}': "_x170 1x10"},
-    "KvledgerRanksDiffer": {'faults_total{rank="scheduler",fault="ranks are not copies"}': "_x170 1x10"},
-    "KvledgerRuleBroken": {'faults_total{rank="scheduler",fault="pinned block changed"}': "_x170 1x10"},
-    "KvledgerLaneDown": {'lane_up{rank="0",lane="put"}': "1x170 0x10"},
-    "KvledgerMuted": {"muted": "0x170 1x10"},
-    "KvledgerStoreNotJoined": {'store_joined{rank="0"}': "0x180", 'store_joined{rank="1"}': "0x180"},
-    "KvledgerStoreLeftAlone": {'breaker_open{rank="0",breaker="store"}': "0x170 1x10"},
-    "KvledgerTransferDoesNotEnd": {'oldest_job_age_seconds{kind="store"}': "2x170 10+60x10"},
-    "KvledgerSavesHoldTheCache": {"pinned_blocks": "40x160 99x20"},
-    "KvledgerLookupsUnanswered": {'lookup_tokens_total{result="no_answer"}': "0+100x180"},
-    "KvledgerHitsDeclined": {'lookup_tokens_total{result="declined"}': "0+100x180"},
-    "KvledgerLoadsFail": {'jobs_total{kind="load",result="failed"}': "0+100x180"},
-    "KvledgerStoreFull": {'objects_total{operation="put",code="NO_AVAILABLE_HANDLE"}': "0+300x180"},
-    "KvledgerStoreLostCapacity": {'store_capacity_bytes{store="s",tier="memory"}': "100x160 87x20"},
-    "KvledgerEngineAlone": {"alone": "0x160 1x20"},
-    "KvledgerEnginesDoNotShare": {'info{model_name="m",namespace="b",version="0.2.0"}': "1x180"},
-}
-OTHER_KEYS = ['key_prefix="a.private"', 'key_prefix="a",hash_seed="other"']
-
-
-def in_kubernetes(series: str) -> str:
-    """An ordinary scrape job adds the pod's labels. A metric's own label of the same name gets the prefix `exported_`."""
-    name, _, labels = series.removesuffix("}").partition("{")
-    labels = re.sub(r"\b(namespace|tier|version)=", r"exported_\1=", labels)
-    return f'{name}{{job="pods",instance="10.0.0.7:8000",namespace="llm",tier="backend",version="v1",{labels}}}'
+OTHER_KEYS = [
+    'namespace="a",key_prefix="a.private"',
+    'namespace="a",key_prefix="a",hash_seed="other"',
+    'namespace="b",version="0.2.0"',
+]
 
 
 def promtool(*arguments: str | Path) -> str:
@@ -151,16 +132,10 @@ def situation(name: str, series: dict[str, str], firing: dict[str, int]) -> dict
     }
 
 
-@pytest.mark.parametrize("scraped", [str, in_kubernetes], ids=["static target", "Kubernetes job"])
-def test_each_alert_fires_when_it_should_and_only_then(tmp_path, scraped):
-    assert {rule["alert"] for rule in ALERTS} == set(ILL), "each alert needs series that make it fire"
-    apart = [{f'info{{model_name="m",namespace="a",{labels}}}': "1x180"} for labels in OTHER_KEYS]
-    cases = [("well", {}), *ILL.items(), *(("KvledgerEnginesDoNotShare", ill) for ill in apart)]
-    cases.append(("KvledgerWrongBytes", {'faults_total{rank="0",fault="read_file wrong checksum"}': "_x170 1x10"}))
-    tests = [
-        situation(name, {scraped(one): values for one, values in (WELL | ill).items()}, {name: 1} if ill else {})
-        for name, ill in cases
-    ]
+def test_a_few_losses_fire_no_alert_but_each_kind_of_other_keys_does(tmp_path):
+    apart = [{f'info{{model_name="m",{labels}}}': "1x180"} for labels in OTHER_KEYS]
+    tests = [situation("well", WELL, {})]
+    tests += [situation(str(other), WELL | other, {"KvledgerEnginesDoNotShare": 1}) for other in apart]
     file = tmp_path / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
     assert "SUCCESS" in promtool("test", "rules", file)

@@ -5,7 +5,7 @@ import re
 import yaml
 
 from tests.support.ray_form import ray_labels, ray_name
-from tests.tools.test_monitoring import ILL, PREFIX, QUERIES, RULES, WELL, promtool
+from tests.tools.test_monitoring import PREFIX, QUERIES, RULES, promtool
 
 NODE = {"job": "ray", "instance": "node:8080"}
 GROUPS = {group["name"]: group["rules"] for group in yaml.safe_load(RULES.read_text())["groups"]}
@@ -51,15 +51,14 @@ def test_each_metric_of_the_alerts_and_the_dashboard_has_its_rule():
     assert {name: sources.get(name) for name in used} == {name: ray_name(name) for name in used}
 
 
-def test_each_alert_fires_for_its_own_replica_among_many_on_one_node(tmp_path):
-    series = replica("well", ours(WELL))
-    for alert, ill in ILL.items():
-        series += replica(alert, ours(WELL | ill))
+def test_a_sum_in_an_alert_keeps_the_replicas_of_a_node_apart(tmp_path):
+    """Together, these two replicas would stay below the alert's limit."""
+    done, failed = (f'jobs_total{{kind="load",result="{result}"}}' for result in ("done", "failed"))
+    series = replica("well", ours({"info": "1x30", done: "0+1000x30"}))
+    series += replica("ill", ours({"info": "1x30", done: "0+10x30", failed: "0+10x30"}))
     replicas = 'label_replace(ALERTS{alertstate="firing"}, "replica", "$1", "instance", "node:8080/(.*)/.*")'
-    of_fleet = ("KvledgerStoreLostCapacity", "KvledgerEnginesDoNotShare")
-    wanted = {f'{{alertname="{alert}",replica="{"" if alert in of_fleet else alert}"}}': 1 for alert in ILL}
-    wanted = {labels.replace(',replica=""', ""): count for labels, count in wanted.items()}
-    check(tmp_path, series, "3h", {f"count by (alertname, replica) ({replicas})": wanted})
+    wanted = {'{alertname="KvledgerLoadsFail",replica="ill"}': 1}
+    check(tmp_path, series, "30m", {f"count by (alertname, replica) ({replicas})": wanted})
 
 
 def test_an_alert_ends_with_its_replica_although_ray_keeps_the_counters(tmp_path):

@@ -161,21 +161,20 @@ def rows(look: Look) -> dict[str, str | None]:
 
 def _hit_rate(*engines: dict[str, float]) -> str:
     """The share of prompt tokens without prefill, since the start of these engines."""
-    if any(map(_has_only_other_connectors, engines)):
+    if any(map(_has_other_connector, engines)):
         return "- (another connector delivers KV)"
     total = sum(values.get(PROMPT_TOKENS, 0.0) for values in engines)
-    cached = sum(values.get(CACHED_TOKENS, 0.0) - _from_other_connectors(values) for values in engines)
+    cached = sum(values.get(CACHED_TOKENS, 0.0) for values in engines)
     return f"{cached / total:.1%} of {total:,.0f} prompt tokens" if total else "-"
 
 
-def _from_other_connectors(values: dict[str, float]) -> float:
-    """vLLM's cached tokens include the KV that any connector delivers, although a prefill engine may just have computed it."""
-    return max(0.0, values.get(FROM_CONNECTORS, 0.0) - values.get(metrics.LOOKUP_TOKENS.series("hit"), 0.0))
-
-
-def _has_only_other_connectors(values: dict[str, float]) -> bool:
-    """As on a decode engine, whose responses report the hits of its prefill engine."""
-    return 0 < _from_other_connectors(values) == values[FROM_CONNECTORS]
+def _has_other_connector(values: dict[str, float]) -> bool:
+    """Whether vLLM's cached tokens include KV from another connector, which a prefill engine may just have computed."""
+    if values.get(metrics.OTHER_CONNECTOR_TOKENS.series("")):
+        return True
+    # An engine that serves without its store, or with an earlier release, lacks that counter.
+    has_loaded = values.get(metrics.LOOKUP_TOKENS.series("hit"))
+    return bool(values.get(FROM_CONNECTORS) and not has_loaded)
 
 
 def _only_if(applies: bool, text: str) -> str | None:

@@ -144,6 +144,12 @@ HIT_TOKENS = _metric(
     "store_unknown",
     "source",
 )
+OTHER_CONNECTOR_TOKENS = _metric(
+    Type.COUNTER,
+    "other_connector_tokens_total",
+    "Prompt tokens that another connector under MultiConnector began to deliver. vLLM counts them as cached, although "
+    "a prefill engine may just have computed them",
+)
 COMPUTE_SAVED = _metric(
     Type.COUNTER,
     "compute_saved_seconds_total",

@@ -9,6 +9,7 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import is_label_only, merge, type_of
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 from kvledger.observe.shared_folder import GAUGE_MODE, remove_gauges_of_ended_processes, shared_folder
+from kvledger.observe.under_ray import LastingGauges
 from kvledger.times import STORE_READING_FRESH_S
 
 TOLD: dict[str, tuple[Metric, str | tuple[str, ...], int]] = {
@@ -88,6 +89,9 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
         remove_gauges_of_ended_processes()
         self._families = {name: self._register(metric) for name, metric in METRICS.items()}
         self._series: dict[tuple[int, str], Any] = {}
+        is_ray = not hasattr(self._families[metrics.INFO.name], "remove")
+        self._lasting = LastingGauges() if is_ray else None
+        """Only for Ray's gauges, which disappear if nobody sets them."""
 
     def _register(self, metric: Metric) -> Any:
         described = {
@@ -106,7 +110,7 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             series = self._series.get((engine_idx, name)) or self._make_series(engine_idx, name)
             match type_of(name):
                 case Type.GAUGE:
-                    series.set(value)
+                    self._set(series, value)
                     if not value and is_label_only(name):
                         self._drop(engine_idx, name)
                 case Type.COUNTER:
@@ -121,11 +125,19 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             if engine == engine_idx and type_of(name) is Type.GAUGE:
                 self._drop(engine, name)
 
+    def _set(self, gauge: Any, value: float) -> None:
+        if self._lasting is None:
+            gauge.set(value)
+        else:
+            self._lasting.set(gauge, value)
+
     def _drop(self, engine_idx: int, name: str) -> None:
-        """Under Ray, or with several API servers, no series can be removed, so it keeps its last value."""
-        del self._series[engine_idx, name]
-        family, *labels = name.split(SEPARATOR)
-        if hasattr(self._families[family], "remove") and shared_folder() is None:
+        """With several API servers, no series can be removed, so it keeps its last value."""
+        gauge = self._series.pop((engine_idx, name))
+        if self._lasting is not None:
+            self._lasting.forget(gauge)
+        elif shared_folder() is None:
+            family, *labels = name.split(SEPARATOR)
             self._families[family].remove(*self.per_engine_labelvalues[engine_idx], *labels)
 
     def _make_series(self, engine_idx: int, name: str) -> Any:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Container
 from typing import TYPE_CHECKING, Any
 
+from kvledger.observe import metrics
 from kvledger.protocol import Settled
 from kvledger.scheduler import receipts
 from kvledger.scheduler.context import Context
@@ -73,6 +74,8 @@ class Accounts:
 
     def admitted(self, state: RequestState, load: AcceptedLoad | None) -> None:
         """vLLM admits a request a second time after its load. It asks for a new offer only if nothing has arrived."""
+        if load is None:
+            self._count_other_connector(state)
         if state.offer is None and state.admitted is None and skips_hits(state.request):
             # vLLM admits such a request even if a connector has told it to ask later.
             may_load = self._options.of(state.request).load
@@ -90,6 +93,18 @@ class Accounts:
                 self._close_offer(state, sources)
         if load is None and state.sources is None and state.admitted is not None:
             self._may_begin.append((state, state.admitted))
+
+    def _count_other_connector(self, state: RequestState) -> None:
+        """Whatever vLLM counts as delivered for a request without a load of kvledger comes from another connector."""
+        stats = state.request.prefill_stats
+        if (
+            stats is not None
+            and stats.num_external_cached_tokens
+            and state.last_load is None
+            and not state.is_delivered
+        ):
+            state.is_delivered = True
+            self._observer.meter.add(metrics.OTHER_CONNECTOR_TOKENS, stats.num_external_cached_tokens)
 
     def loaded(self, state: RequestState, settled: Settled) -> None:
         """The request's load has ended. vLLM uses only the blocks before the first bad block."""

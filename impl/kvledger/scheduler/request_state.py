@@ -22,13 +22,15 @@ if TYPE_CHECKING:
 class RequestState:
     """One request, from its arrival to its end."""
 
-    __slots__ = ("admitted", "hit", "kept_prefix", "last_load", "offer", "request", "sources", "turn")
+    __slots__ = ("admitted", "hit", "is_delivered", "kept_prefix", "last_load", "offer", "request", "sources", "turn")
 
     def __init__(self, request: "Request") -> None:
         self.request = request
         self.hit = HitState(request)
         self.turn = TurnState(request)
         self.last_load: Job | None = None
+        self.is_delivered = False
+        """Whether another connector has begun to deliver the KV of its prompt."""
         self.kept_prefix: KeptPrefix | None = None
         self.offer: Sources | None = None
         """The account of the hit that vLLM was offered, until the admission or the end of the load."""
