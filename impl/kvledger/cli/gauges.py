@@ -1,6 +1,7 @@
 """`kvledger watch`: the metrics of a running server as a table that renews itself."""
 
 import contextlib
+import math
 import time
 import urllib.parse
 import urllib.request
@@ -58,6 +59,8 @@ class Look:
     def per_second(self, metric: Metric, *labels: str, unit: float = 1.0) -> str:
         series = [metric.series(label) for label in labels or [""]]
         growth = sum(self.now.get(one, 0.0) - self.before.get(one, 0.0) for one in series)
+        if growth < 0:  # the server has restarted
+            return "-"
         return f"{growth / self.seconds / unit:,.1f}"
 
     def share(self, metric: Metric, label: str, form: str = "{share:.1%}") -> str:
@@ -262,7 +265,7 @@ def _samples(url: str) -> list[Sample]:
     samples = [one._replace(name=under_ray.usual_name(one.name)) for family in families for one in family.samples]
     # Ray keeps the counters of a process that has ended, but not its gauges.
     running = {""} | {_ray_process(one) for one in samples if (metric := _metric_of(one)) and metric.type is Type.GAUGE}
-    return [one for one in samples if _ray_process(one) in running]
+    return [one for one in samples if _ray_process(one) in running and not math.isnan(one.value)]
 
 
 def _with_scheme(server: str) -> str:

@@ -14,6 +14,9 @@ from kvledger.observe.metrics import INFO, METRICS, SEPARATOR, STATE, Metric, Ty
 INTERVAL_S = 1.0
 """Shortest time between two answers of a side that is busy; well below the interval in which Prometheus asks."""
 
+UNKNOWN = math.nan
+"""The value of a gauge that can no longer be read."""
+
 Value = float | list[float]
 Figures = dict[str, Value]
 """Values by series: a gauge's value, what to add to a counter, a histogram's observations."""
@@ -24,9 +27,11 @@ def type_of(series: str) -> Type:
     return METRICS[series.partition(SEPARATOR)[0]].type
 
 
-def is_label_only(series: str) -> bool:
-    """Whether the series says all with its labels, so that the value 0 ends it."""
-    return series.startswith((INFO.series(""), STATE.series("")))
+def has_ended(series: str, value: Value) -> bool:
+    """Whether this value of a gauge ends its series. A series that says all with its labels ends with 0."""
+    if isinstance(value, list):
+        return False
+    return math.isnan(value) or (not value and series.startswith((INFO.series(""), STATE.series(""))))
 
 
 def merge(into: Figures, later: Mapping[str, Value]) -> None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 from kvledger.faults import Faults
 from kvledger.observe import metrics, readings
-from kvledger.observe.meter import Figures, Meter
+from kvledger.observe.meter import UNKNOWN, Figures, Meter
 from kvledger.observe.savings import Savings, TokenTime
 from kvledger.observe.trace import TraceRecorder, short
 from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
@@ -55,6 +55,7 @@ class Observer:
         self.events: StoreEvents | None = None
         """None if vLLM publishes no KV events."""
         self.store: StoreWatch | None = None
+        self._store_readings: Mapping[str, float] = {}
         self.token_time = TokenTime(steps_in_flight)
         self._savings: Savings | None = None
         self._asks_for_disks = False
@@ -222,7 +223,10 @@ class Observer:
         figures |= self._job_times.readings(now) | readings.of_threads(metrics.SCHEDULER, self.faults, {}, {})
         news = self.meter.take({**figures, **of_lookups})
         if self.store is not None:
-            news.update(self.store.readings)  # changed or not, because vLLM's log forgets them after each line
+            before, self._store_readings = self._store_readings, self.store.readings
+            # Only the time of the last reading still holds when the master or a tier has stopped answering.
+            news |= {series: UNKNOWN for series in before if not series.startswith(metrics.STORE_READ_AT.name)}
+            news.update(self._store_readings)  # changed or not, because vLLM's log forgets them after each line
         return news
 
     def close(self) -> None:

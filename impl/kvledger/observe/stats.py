@@ -6,7 +6,7 @@ from typing import Any
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
 from kvledger.observe import metrics
-from kvledger.observe.meter import is_label_only, merge, type_of
+from kvledger.observe.meter import has_ended, merge, type_of
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 from kvledger.observe.shared_folder import GAUGE_MODE, remove_gauges_of_ended_processes, shared_folder
 from kvledger.observe.under_ray import LastingGauges
@@ -77,7 +77,7 @@ class Summary(LedgerStats):
         return said
 
     def _values(self, metric: Metric, label: str | tuple[str, ...] = "") -> list[float]:
-        series = ((*name.partition(SEPARATOR), value) for name, value in self.data.items())
+        series = ((*name.partition(SEPARATOR), value) for name, value in self.data.items() if not has_ended(name, value))
         return [value for name, _, labels, value in series if name == metric.name and labels.endswith(label)]
 
 
@@ -111,7 +111,7 @@ class LedgerPromMetrics(KVConnectorPromMetrics):
             match type_of(name):
                 case Type.GAUGE:
                     self._set(series, value)
-                    if not value and is_label_only(name):
+                    if has_ended(name, value):
                         self._drop(engine_idx, name)
                 case Type.COUNTER:
                     series.inc(value)

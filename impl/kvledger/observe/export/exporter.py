@@ -17,7 +17,7 @@ from kvledger.keys import fingerprint
 from kvledger.mooncake.host.addresses import split_address
 from kvledger.observe.export.address import default_address
 from kvledger.observe.export.page import TIMEOUT_S, MetricsPage, is_same_user
-from kvledger.observe.meter import INTERVAL_S, Figures, is_label_only, merge, type_of
+from kvledger.observe.meter import INTERVAL_S, Figures, has_ended, merge, type_of
 from kvledger.observe.metrics import Type
 from kvledger.observe.stats import LedgerStats, Summary
 from kvledger.settings.config import Settings
@@ -112,7 +112,7 @@ class Exporter:
     def _remember_gauges(self, news: Figures) -> None:
         """An engine reports only changes, but a new page needs every gauge."""
         for series, value in news.items():
-            if not value and is_label_only(series):
+            if has_ended(series, value):
                 self._gauges.pop(series, None)
             elif type_of(series) is Type.GAUGE:
                 self._gauges[series] = value
