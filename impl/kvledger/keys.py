@@ -1,9 +1,11 @@
 """The key space: which object in the store holds which bytes.
 
-Key: `kvl<format>@[<cache_prefix>@]<fingerprint>[.<epoch>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`. Two engines share
-objects exactly when everything that decides the bytes is equal, because all of it is in the fingerprint. Tokens are
-never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt, and an adapter's
-name and path; what lies behind these `identity/names.py` has mixed in.
+Key: `kvl<format>@[<cache_prefix>@]<fingerprint>[.<epoch>][-t<tenant>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`.
+Two engines of one tenant share objects exactly when everything that decides the bytes is equal, because all of it is in the
+fingerprint. Tokens are never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt,
+and an adapter's name and path; what lies behind these `identity/names.py` has mixed in.
+
+The default tenant's keys are *tenantless*. So are all keys of releases up to 0.8.0, which the other tenants therefore still read.
 
 Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
 says which. The same tokens have the same hash in each group.
@@ -14,6 +16,7 @@ With a secret, keyed digests stand in the place of the prefix, the fingerprint, 
 import enum
 import hashlib
 import json
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
@@ -32,6 +35,12 @@ No engine writes format 1 any more, and a loaded block of format 1 is stored aga
 
 OLD_SECRET = -SEALED
 """Only in a `Form`: format 4, under the secret that is being replaced."""
+
+TENANTLESS = 100
+"""Only in a `Form`, where it is added to the format: a named tenant reads the block under its tenantless key."""
+
+DEFAULT_TENANT = "default"
+_TENANT_TAG = re.compile(r"-t[0-9a-f]{16}$")
 
 READS = {
     UNCHECKED: (UNCHECKED, RETIRED),
@@ -91,6 +100,22 @@ def fingerprint(facts: Mapping[str, object]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
+def tenant_tag(tenant_id: str) -> str:
+    """What follows the namespace and the epoch in this tenant's keys. It is a digest, because keys become names of files."""
+    return "" if tenant_id == DEFAULT_TENANT else f"-t{fingerprint({'tenant': tenant_id})}"
+
+
+def tag_in(namespace: str) -> str:
+    """The `tenant_tag` at the end of a namespace's name."""
+    return found[0] if (found := _TENANT_TAG.search(namespace)) else ""
+
+
+def is_tenantless(key: str) -> bool:
+    """Whether this key of kvledger names no tenant. The seed of the records belongs to all tenants, so it does not count."""
+    start, _, group, _ = key.rsplit("@", 3)
+    return not tag_in(start) and group != f"g{SEED_GROUP}"
+
+
 def mark(group: int) -> bytes:
     """What the name of a block has behind its hash, in a model with several groups."""
     return bytes([group])
@@ -144,11 +169,22 @@ class Form(NamedTuple):
     of: int = 0
     """In how many shards the writer has divided the heads. 0: as this engine divides them."""
 
+    @property
+    def is_tenantless(self) -> bool:
+        return self.format >= TENANTLESS + OLD_SECRET
+
+    @property
+    def object_format(self) -> int:
+        """`format` without `TENANTLESS`."""
+        return self.format - TENANTLESS if self.is_tenantless else self.format
+
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The key of one shard of each block."""
         divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
         secret = space.secret_of(self)
-        space_name = f"kvl{abs(self.format)}@{space.name(epoch, secret)}"
+        space_name = f"kvl{abs(self.object_format)}@{space.name(epoch, secret)}"
+        if not self.is_tenantless:
+            space_name += space.tenant
         if secret is not None:
             names = _hidden(secret, space_name, list(names), marked=space.group is None)
         if space.group is not None:
@@ -180,6 +216,8 @@ class KeySpace:
 
     namespace: str
     cache_prefix: str = ""
+    tenant: str = ""
+    """The `tenant_tag`."""
     group: int | None = 0
     """vLLM's number of the one group; None: there are several, and names are marked."""
     heads: Heads | None = None
@@ -201,12 +239,12 @@ class KeySpace:
         """The secret of the objects in this form. An engine with a secret has no unsealed form."""
         if not self.secrets:
             return None
-        return self.secrets[READS[SEALED].index(form.format)]
+        return self.secrets[READS[SEALED].index(form.object_format)]
 
     @property
     def agreement(self) -> str:
         """What the scheduler and the ranks of one engine must have in common."""
-        return WITH_SECRET.join([self.namespace, *(secret.fingerprint for secret in self.secrets)])
+        return WITH_SECRET.join([self.namespace + self.tenant, *(secret.fingerprint for secret in self.secrets)])
 
     def copies_in(self, group: int) -> int:
         """How many shards have the same bytes in this group."""
@@ -230,6 +268,14 @@ class KeySpace:
 
     def forms(self, shards: int) -> dict[Form, range]:
         """Each form that an engine with so many `shards` reads, and the shards of a block in that form. The best comes first."""
+        own = self._own_forms(shards)
+        if not self.tenant:
+            return own
+        tenantless = {Form(form.format + TENANTLESS, form.of): held for form, held in own.items()}
+        # Format 1 is older than the keys with a tenant.
+        return {form: held for form, held in own.items() if form.format != RETIRED or form == self.form} | tenantless
+
+    def _own_forms(self, shards: int) -> dict[Form, range]:
         if self.secrets:  # a sealed object can only be read as a whole
             return {Form(one): range(shards) for one in READS[SEALED][: len(self.secrets)]}
         sizes = {0: range(shards)}
@@ -241,7 +287,7 @@ class KeySpace:
         return {Form(one, of): held for one in formats for of, held in sizes.items() if one != COMPRESSED or not of}
 
     def name(self, epoch: str = "", secret: Secret | None = None) -> str:
-        """The part of a key between the format and the shard."""
+        """The part of a key between the format and the tenant, by which the commands know the namespace."""
         cache_prefix, namespace = self.cache_prefix, self.namespace
         if secret is not None:
             cache_prefix, namespace, epoch = map(secret.hide_text, (cache_prefix, namespace, epoch))
@@ -250,7 +296,7 @@ class KeySpace:
 
     def prefix(self, epoch: str = "") -> str:
         """What every key begins with that this engine writes in this epoch."""
-        return f"kvl{self.format}@{self.name(epoch, self.secret_of(self.form))}@"
+        return f"kvl{self.format}@{self.name(epoch, self.secret_of(self.form))}{self.tenant}@"
 
     def object_key(self, *, shard: int, name: bytes, epoch: str = "") -> str:
         """Key of one rank's shard of one block."""
@@ -274,6 +320,7 @@ class ParsedKey:
     """The parts of an object key."""
 
     namespace: str
+    """With the epoch and the `tenant_tag`."""
     cache_prefix: str
     shard: int
     shards: int

@@ -17,16 +17,17 @@ from functools import cached_property
 from pathlib import Path
 
 from kvledger.clock import real_time
-from kvledger.disk import layout, place
+from kvledger.disk import earlier, layout, place
 from kvledger.disk.access import Access
 from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.disk.distance import Call, Distance, Helpers
-from kvledger.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
+from kvledger.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
 from kvledger.disk.limit import PAGE, Limit
 from kvledger.disk.locks import locked
 from kvledger.disk.read_loop import read_files
 from kvledger.disk.space import FULL
 from kvledger.errors import ConfigError
+from kvledger.keys import is_tenantless
 from kvledger.tier import Answer, Entry, Figures, Rows, Stored, Tier
 
 CLEAR_WAIT_S = 30.0
@@ -54,8 +55,8 @@ class Folder(Tier):
         self.place = str(root)
         self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
         self.distance = Distance(root)
-        self._size = size
-        self._default_size = default_size
+        self.given_size = size
+        self.default_size = default_size
         self._volume: tuple[int, int] | None = None
         self._top = str(root / TOP)
         self._tidied_at = real_time()
@@ -66,7 +67,7 @@ class Folder(Tier):
 
     @cached_property
     def _limit(self) -> Limit:
-        return Limit(self._top, self._access, self._size or self._default_size, self.distance)
+        return Limit(self._top, self._access, self.given_size or self.default_size, self.distance)
 
     def open(self) -> list[str]:
         """Make the folder if need be, and set its limit. This looks at no object's file."""
@@ -76,7 +77,7 @@ class Folder(Tier):
         if not self.is_writable:
             return []
         self._make_folders()
-        self._limit.announce(self._size)
+        self._limit.announce(self.given_size)
         self._remove_unfinished()
         return place.warnings(self.root)
 
@@ -218,9 +219,36 @@ class Folder(Tier):
         """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
         there = self.distance.each(lambda one: self.size(one.key) == one.size and self.touch(one.key), objects)
         new = [one for one, is_there in zip(objects, there, strict=True) if not is_there]
+        if any(is_tenantless(one.key) for one in new):
+            self._list_earlier_files()
         if new:
             self.write_all(new, durable=durable)
         return new
+
+    def _list_earlier_files(self) -> None:
+        """Write the list of `earlier.py`, unless it exists. The default tenant does this before its first file."""
+        path = f"{self._top}/{EARLIER}"
+        if os.access(path, os.F_OK):
+            return
+        self._make_folders()
+        digests = self._tenantless_files()
+        if not digests:  # an empty file is whole at once
+            os.close(self._access.open_or_create(path, os.O_RDONLY))
+        elif not os.access(path, os.F_OK):  # otherwise another writer was faster, and `digests` may have its new files
+            self._publish_earlier(digests)
+
+    def _tenantless_files(self) -> earlier.Digests:
+        def in_subfolder(subfolder: int) -> earlier.Digests:
+            with contextlib.suppress(PermissionError):  # such a subfolder must not stop all writes
+                names = [file.name for file in layout.files_in(self._top, subfolder)]
+                return earlier.Digests.of(filter(is_tenantless, names))
+            return earlier.Digests.of(())
+
+        return earlier.Digests.union(self.distance.each(in_subfolder, range(SUBFOLDERS)))
+
+    def _publish_earlier(self, digests: earlier.Digests) -> None:
+        data = digests.to_bytes()
+        self._publish(f"{self._top}/{EARLIER}", memoryview(data), len(data), durable=True)
 
     def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
         """Each file appears whole or not at all. The files share the calls for their room.
@@ -326,15 +354,21 @@ class Folder(Tier):
 
     def clear(self, prefix: str) -> int:
         """Remove the objects whose keys begin with `prefix`, and return their number. Call this within `clearing`."""
+        return self._clear(lambda key: key.startswith(prefix))
+
+    def _clear(self, is_chosen: Callable[[str], bool]) -> int:
         prefixes: dict[str, str] = {}
         removed = 0
         for subfolder in range(SUBFOLDERS):
             files = layout.files_in(self._top, subfolder)
-            paths = [file.path for file in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
+            paths = [file.path for file in files if is_chosen(layout.key_of(file.name, self._top, prefixes))]
             self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
             if paths:
                 self._limit.correct([subfolder])
             removed += len(paths)
+        # A later file with a removed name is the default tenant's alone.
+        if removed and (listed := earlier.read(self._top)):
+            self._publish_earlier(listed & self._tenantless_files())
         return removed
 
     @contextmanager

@@ -21,7 +21,7 @@ from kvledger.cache.layout_choice import renamed_layouts
 from kvledger.identity import hash_seed
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from kvledger.identity.model import model_facts
-from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint
+from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
@@ -242,6 +242,7 @@ def build_keys(
     return KeySpace(
         namespace=namespace,
         cache_prefix=settings.cache_prefix,
+        tenant=tenant_tag(settings.tenant_id),
         group=group,
         heads=heads,
         copies=plan.copies,

@@ -166,6 +166,8 @@ class DaemonInfo:
     """Limits of the first engine that the daemon could not undo."""
     resident_bytes: int | None = dataclasses.field(default=None, compare=False)
     """The memory that the daemon has taken so far. The daemon of an earlier release does not send it."""
+    has_tenants_in_keys: bool = False
+    """False for the daemon of a release up to 0.8.0, whose engines gave the objects of all tenants the same keys."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from kvledger.clock import real_time, running_time
 from kvledger.disk import layout
 from kvledger.disk.folder import Folder
-from kvledger.keys import FORMATS
+from kvledger.keys import DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_files import Bucket, StoredObject, buckets_in
@@ -46,25 +46,31 @@ def migrate(folder: Folder) -> None:
         )
 
 
-def old_objects(root: Path) -> Iterator[tuple[Bucket, StoredObject]]:
-    """The objects that still wait for their migration."""
+def old_objects(root: Path, tenant_id: str = DEFAULT_TENANT) -> Iterator[tuple[Bucket, StoredObject]]:
+    """The tenant's objects in the files of Mooncake's SSD tier, such as those that still wait for their migration."""
     for path in ssd_folder.folders_in(root):
         for bucket in buckets_in(path):
             try:
                 objects = bucket.objects()
             except (FileNotFoundError, ValueError):  # it has just been converted, or never will be
                 continue
-            yield from ((bucket, stored) for stored in objects if stored.has_default_tenant)
+            yield from ((bucket, stored) for stored in objects if _belongs_to(tenant_id, stored))
 
 
-def remove_old_objects(root: Path, prefixes: tuple[str, ...]) -> int:
+def _belongs_to(tenant_id: str, stored: StoredObject) -> bool:
+    """If the master ignores tenants, only the key names the tenant."""
+    tag = tenant_tag(tenant_id)
+    return stored.tenant_id == tenant_id or (bool(tag) and f"{tag}@r" in stored.key)
+
+
+def remove_old_objects(root: Path, prefixes: tuple[str, ...], tenant_id: str = DEFAULT_TENANT) -> int:
     """Delete each bucket that has an object whose key begins with one of the prefixes. Returns the number of these objects.
 
     The buckets of a running SSD tier stay. Call this within `Folder.clearing`, and before `Folder.clear`.
     """
     removed = 0
     served = set(filter(ssd_folder.is_served, ssd_folder.folders_in(root)))
-    for bucket, stored in old_objects(root):
+    for bucket, stored in old_objects(root, tenant_id):
         if stored.key.startswith(prefixes) and bucket.data_path.parent not in served:
             bucket.delete()
             removed += 1

@@ -171,6 +171,7 @@ class Store:
             users=[],
             stays_s=0.0,
             shares_memory=self.shares_memory,
+            has_tenants_in_keys=True,
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
             folders=sorted(self._folders),

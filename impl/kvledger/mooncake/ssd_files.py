@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvledger.keys import DEFAULT_TENANT
+
 FILE_NAME = re.compile(r"(0|[1-9][0-9]*)\.(bucket|meta)")
 _LONGEST_META = 16 << 20
 _KEYS, _PLACES = 2, 3  # fields of the message
@@ -31,8 +33,12 @@ class StoredObject:
         return self.name.rpartition(b"\0")[2].decode(errors="replace")
 
     @property
+    def tenant_id(self) -> str:
+        return self.name.rpartition(b"\0")[0].decode(errors="replace") or DEFAULT_TENANT
+
+    @property
     def has_default_tenant(self) -> bool:
-        return self.name.rpartition(b"\0")[0] in (b"", b"default")
+        return self.tenant_id == DEFAULT_TENANT
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -1,4 +1,5 @@
-"""Loaded blocks that must be stored again, because they exist only in format 1, under the old secret, or in a lower tier.
+"""Loaded blocks that must be stored again, because only a lower tier has them, or only an outdated form: format 1, the old
+secret, or a tenantless key.
 
 It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `DiskTier`.
 """
@@ -41,8 +42,10 @@ class StoredAgain:
         if not (job.forms or places or self._upgrades):
             return []
         arrived = [p for p in range(len(job.hashes)) if p not in bad]
-        retired = {p for p in arrived if job.forms and Form(*job.forms[p]).format == RETIRED}
-        of_old_secret = {p for p in arrived if job.forms and Form(*job.forms[p]).format == OLD_SECRET}
+        forms = {p: Form(*job.forms[p]) for p in arrived if job.forms}
+        retired = {p for p, form in forms.items() if form.object_format == RETIRED}
+        of_old_secret = {p for p, form in forms.items() if form.object_format == OLD_SECRET}
+        tenantless = {p for p, form in forms.items() if form.is_tenantless}
         read_only = {p: tier for p in arrived if places and (tier := places[p].tier) and not tier.is_writable}
         only_below = {p for p in arrived if places and places[p].tier and not places[p].form} - job.copy_up
         if retired:
@@ -51,7 +54,7 @@ class StoredAgain:
             self._meter.add(metrics.OLD_SECRET_BLOCKS, len(of_old_secret))
         if self._upgrades:
             self._count_upgrade(sum(not tier.is_disk for tier in read_only.values()), len(arrived), now)
-        return [job.hashes[p] for p in sorted(retired | of_old_secret | only_below | read_only.keys())]
+        return [job.hashes[p] for p in sorted(retired | of_old_secret | tenantless | only_below | read_only.keys())]
 
     def _count_format_1(self, blocks: int) -> None:
         self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)

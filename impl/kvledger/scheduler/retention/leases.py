@@ -25,11 +25,12 @@ class Leases:
     def search(self, names: Collection[bytes]) -> None:
         """Lease these blocks, whichever engine has stored them.
 
-        A block of the old secret is searched again: a save may have stored it under the new secret, and that object must stay.
+        A block of the old secret, or with a tenantless key, is searched again. A save may have stored it under the engine's own
+        key, and that object must stay.
         """
         left = [name for name in names if name not in self.found]
-        if (old := Form(OLD_SECRET)) in self._forms:
-            left += [name for name in names if name in self.found and self._seen_as.get(name) == old]
+        if outdated := {form for form in self._forms if form.format == OLD_SECRET or form.is_tenantless}:
+            left += [name for name in names if name in self.found and self._seen_as.get(name) in outdated]
         for form in self._forms:
             found = set(self._lease(left, form))
             left = [name for name in left if name not in found]

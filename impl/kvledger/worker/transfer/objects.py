@@ -59,7 +59,7 @@ class ObjectGroup:
 
     @property
     def is_compressed(self) -> bool:
-        return self.form.format == COMPRESSED
+        return self.form.object_format == COMPRESSED
 
     @property
     def stored_sizes(self) -> range:
@@ -167,7 +167,8 @@ class RankObjects:
 
     def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
         layout = self.layouts[group]
-        checksum = self.old_checksum if form.format == RETIRED else self.checksums_of_copies.get(group, self.checksum)
+        is_retired = form.object_format == RETIRED
+        checksum = self.old_checksum if is_retired else self.checksums_of_copies.get(group, self.checksum)
         return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
 
     def _by_group(self, blocks: Named, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
