@@ -6,6 +6,7 @@ import pytest
 
 from kvledger.faults import Faults
 from kvledger.mooncake.answers import count_bad_answers
+from kvledger.mooncake.codes import Code
 
 
 class Clock:
@@ -30,9 +31,8 @@ def faults(clock, caplog) -> Faults:
 
 def test_the_first_of_a_kind_is_told_at_once_with_code_and_meaning(faults, caplog):
     count_bad_answers(faults, "put", [-200])
-    assert caplog.messages == [
-        "kvledger rank 3: put NO_AVAILABLE_HANDLE: NO_AVAILABLE_HANDLE (-200): the store is full"
-    ]
+    meaning = Code.NO_AVAILABLE_HANDLE.meaning
+    assert caplog.messages == [f"kvledger rank 3: put NO_AVAILABLE_HANDLE: NO_AVAILABLE_HANDLE (-200): {meaning}"]
 
 
 def test_later_ones_are_counted_and_told_together_after_the_interval(faults, clock, caplog):

@@ -24,7 +24,14 @@ class Code(IntEnum):
     SEGMENT_NOT_FOUND = -101, "no segment is mounted: the store has no memory"
     SEGMENT_ALREADY_EXISTS = -102, "the segment is mounted already"
     CLIENT_NOT_FOUND = -103, "the master does not know this client (any more)"
-    NO_AVAILABLE_HANDLE = -200, "the store is full"
+    NO_AVAILABLE_HANDLE = (
+        -200,
+        (
+            "no free piece of memory is large enough for the object. The store may be full of objects that are in use, "
+            "have no memory owner, or have its free memory in small pieces between smaller objects. Add memory, or give "
+            "models with very different object sizes a store each"
+        ),
+    )
     INVALID_KEY = -400, "the key is not allowed"
     WRITE_FAIL = -500, "the write failed"
     INVALID_PARAMS = -600, "wrong arguments, or a buffer smaller than the object"
@@ -58,7 +65,10 @@ class Code(IntEnum):
         "the object's file on its owner's disk is cut off or unreadable; it is removed and computed again",
     )
     UNABLE_OFFLOAD = -1300, "the master keeps no objects on disks"
-    TENANT_QUOTA_EXCEEDED = -1700, "the tenant's quota is used up"
+    TENANT_QUOTA_EXCEEDED = (
+        -1700,
+        "the object does not fit into the tenant's quota, whatever memory is free; if this lasts, raise the quota",
+    )
     TENANT_NOT_REGISTERED = -1701, "the master does not know the tenant"
     CLIENT_CLOSED = -10_001, "kvledger's client is closed; nothing was sent"
 

@@ -34,9 +34,8 @@ UNREACHABLE = (
 )
 _REMEDIES: dict[int, str] = {
     Code.SEGMENT_NOT_FOUND: "no process gives the store memory: start a memory owner, or set global_segment_size",
-    Code.NO_AVAILABLE_HANDLE: "there is no space: no process gives the store memory (start a memory owner, or set "
-    "global_segment_size), or it is full and evicts nothing (make it larger)",
-    Code.TENANT_QUOTA_EXCEEDED: "the tenant's quota is used up: raise it, or use another tenant_id",
+    Code.NO_AVAILABLE_HANDLE: "if no process gives the store memory, start a memory owner, or set global_segment_size",
+    Code.TENANT_QUOTA_EXCEEDED: "the master lists the quotas at /api/v1/tenant_quotas",
     Code.TENANT_NOT_REGISTERED: "register the tenant with the master, or correct tenant_id",
     Code.TRANSFER_FAIL: UNREACHABLE,
     Code.LEASE_EXPIRED: "raise the master's --default_kv_lease_ttl",
