@@ -30,12 +30,15 @@ def read_page(
 
 def read_metrics(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, float]:
     """The master's own metrics, without their prefix. Mooncake leaves out a metric that it has never changed."""
-    page = read_page(address, "metrics", timeout_s=timeout_s)
+    return metrics_in(read_page(address, "metrics", timeout_s=timeout_s))
+
+
+def metrics_in(page: bytes) -> dict[str, float]:
     return {name.decode(): float(value) for name, value in _SAMPLE.findall(b"\n" + page)}
 
 
 def list_keys(metrics_port: int, *, host: str = "127.0.0.1") -> list[str]:
-    """All keys of the default tenant, sorted."""
+    """All keys, sorted. A master with tenants has only the default tenant's, and no way to list another tenant's."""
     page = read_page(join_address(host, metrics_port), "get_all_keys", timeout_s=6 * TIMEOUT_S, max_bytes=MAX_KEY_BYTES)
     return sorted(key for key in page.decode("utf-8", "replace").split("\n") if key)
 

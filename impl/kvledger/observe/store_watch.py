@@ -8,11 +8,13 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, wait
 from functools import partial
+from urllib.parse import quote
 
 from kvledger.ageing import WriteHistory
 from kvledger.background import call_in_thread
 from kvledger.clock import real_time
 from kvledger.errors import StoreError
+from kvledger.keys import DEFAULT_TENANT
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.master_metrics import Space, http_address, read_space
 from kvledger.observe import metrics
@@ -66,16 +68,23 @@ class TierUsage:
 
 
 class StoreWatch:
-    """`store` is a name that all engines of a store agree on. `address` may change: a local store comes back elsewhere."""
+    """`store` is a name that a tenant's engines agree on. `address` may change: a local store comes back elsewhere."""
 
-    def __init__(self, store: str, address: Callable[[], str | None], tiers: Mapping[str, Usage] = {}) -> None:
+    def __init__(
+        self,
+        store: str,
+        address: Callable[[], str | None],
+        tiers: Mapping[str, Usage] = {},
+        tenant_id: str = DEFAULT_TENANT,
+    ) -> None:
+        self._tenant_id = tenant_id
         self._tiers = {name: TierUsage(usage) for name, usage in tiers.items()}
         self.readings: Mapping[str, float] = {}
         """Without the figures of a tier that does not answer. Replaced as a whole, so readers need no lock."""
         self.uses_disks = False
         self._store = store
         self._address = address
-        self._evicted: deque[tuple[float, float]] = deque(maxlen=READINGS)
+        self._recent: deque[tuple[float, Space]] = deque(maxlen=READINGS)
         self._failing = False
         self._closed = threading.Event()
 
@@ -95,24 +104,24 @@ class StoreWatch:
     def _read_master(self, now: float) -> dict[str, float]:
         """Logs one line for each outage."""
         try:
-            space = read_space(address) if (address := self._address()) else None
+            space = read_space(address, tenant_id=self._tenant_id) if (address := self._address()) else None
         except StoreError as error:
             if not self._failing and not self._closed.is_set():
                 logger.info(_UNKNOWN, error.remedy)
             space = None
         self._failing = space is None
         if space is None:
-            self._evicted.clear()
+            self._recent.clear()
             return {}
         readings = {metrics.STORE_READ_AT.series(self._store): time.time()}
         for metric, tiers in ((metrics.STORE_USED, space.used), (metrics.STORE_CAPACITY, space.capacity)):
             readings |= {metric.series(self._store, tier): size for tier, size in tiers.items()}
-        if self._evicted and space.evicted < self._evicted[-1][1]:  # the master has restarted
-            self._evicted.clear()
-        self._evicted.append((now, space.evicted))
-        since, before = self._evicted[0]
-        if now > since:
-            readings[metrics.STORE_EVICTS.series(self._store)] = (space.evicted - before) / (now - since)
+        if self._recent and space.evicted < self._recent[-1][1].evicted:  # the master has restarted
+            self._recent.clear()
+        self._recent.append((now, space))
+        since, before = self._recent[0]
+        if now > since and space.evicted_from_anyone == before.evicted_from_anyone:  # else the tenant's rate is unknown
+            readings[metrics.STORE_EVICTS.series(self._store)] = (space.evicted - before.evicted) / (now - since)
         self.uses_disks = bool(space.used.get("disk"))
         return readings
 
@@ -136,7 +145,9 @@ def watch_store(
         name = store_name(http_address(settings) or "unknown")
     else:
         name = store_name(master)
-    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), tiers)
+    if attachment is None and settings.tenant_id != DEFAULT_TENANT:  # the local store has no quotas
+        name += f"/{quote(settings.tenant_id, errors='surrogatepass')}"
+    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), tiers, settings.tenant_id)
     threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
     return watch
 
@@ -153,9 +164,10 @@ def _metrics_address(settings: Settings, attachment: LocalStore | None) -> str |
 
 
 def space_of(settings: Settings, attachment: LocalStore | None) -> Space | None:
-    """Ask the master now. None if its figures cannot be read; the watch says why."""
+    """Ask the master now for this tenant's share. None if its figures cannot be read; the watch says why."""
+    address = _metrics_address(settings, attachment)
     try:
-        return read_space(address) if (address := _metrics_address(settings, attachment)) else None
+        return read_space(address, tenant_id=settings.tenant_id) if address else None
     except StoreError:
         return None
 

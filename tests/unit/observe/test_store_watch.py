@@ -108,3 +108,17 @@ def test_a_folder_tells_its_wear_and_the_age_of_evicted_files_without_a_master(t
     assert watch.readings[metrics.DISK_WRITES.series("a")] == pytest.approx(24 * 20e6, rel=0.01)
     watch.poll(3600 + 86_400)
     assert watch.readings[metrics.DISK_WRITES.series("a")] == 0
+
+
+def test_a_tenant_has_no_eviction_rate_while_the_master_evicts_without_naming_tenants():
+    tenants = b"mooncake_tenant_quota_allocatable_capacity_bytes 100\n" + b"".join(
+        b'mooncake_tenant_quota_effective_bytes{tenant_id="%s"} 50\n' % name for name in (b"a", b"b")
+    )
+    counters = b'mooncake_tenant_evict_bytes_total{tenant_id="a"} %d\nmaster_evicted_size_bytes %d\n'
+    totals, rates = [(0, 7), (10, 7), (20, 8)], []
+    with answering(*([PAGE, tenants, counters % pair] for pair in totals)) as address:
+        watch = store_watch.StoreWatch("s", lambda: address, tenant_id="a")
+        for now in range(len(totals)):
+            watch.poll(now)
+            rates.append(watch.readings.get(metrics.STORE_EVICTS.series("s")))
+    assert rates == [None, 10, None]

@@ -27,6 +27,7 @@ from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
+from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.secret_file import read_secrets
 
@@ -136,8 +137,10 @@ class Store:
         """The bytes that the check may store. None if the master does not tell."""
         if (memory := self._memory()) is None:
             return None
-        capacity, used = memory
-        return max(0, int(EVICTS_FROM * capacity - (used if self._guarded else 0)))
+        limits = [memory]
+        if space := space_of(self.settings, None):  # the master also evicts when the tenant's quota is used up
+            limits.append((space.capacity["memory"], space.used["memory"]))
+        return max(0, min(int(EVICTS_FROM * size - (used if self._guarded else 0)) for size, used in limits))
 
     def check_room_at_start(self) -> None:
         """Like `check_room`. A store without memory has no objects to lose, and the engine may bring the memory."""
