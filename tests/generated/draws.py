@@ -40,6 +40,7 @@ SETTINGS = {
     "read_format_1": (0.1, [False]),
     "min_load_tokens": (0.1, [40, 500]),
     "cache_prefix": (0.1, ["team"]),
+    "tenant_id": (0.1, ["team"]),
     "log_requests": (0.2, [True]),
     "save_decode_cache": (0.7, [True]),
     "trust_media_names": (0.3, [True]),

@@ -71,6 +71,7 @@ class Tiers:
             "mooncake.join.check_master": self._check_master,
             "cli.masters.list_keys": self._list_keys,
             "cli.clearing.list_keys": self._list_keys,
+            "cli.masters.tenants_if_told": lambda _: None,
             "cli.clearing.capacities": lambda _: {},
             # On a busy host the folder would seem distant, and would get further threads.
             "disk.distance.Distance.in_flight": lambda *_: 1,

@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvledger import __version__
-from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline
+from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline, unlisted
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told, wide_console
 from kvledger.cli.doctor import examine, examine_storage_node
 from kvledger.cli.explain.command import explain
@@ -25,6 +25,7 @@ from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
 from kvledger.cli.store import store as store_commands
 from kvledger.errors import KvledgerError, StoreError
+from kvledger.keys import tenant_tag
 from kvledger.mooncake.host import addresses
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
@@ -215,8 +216,11 @@ def keys(
     A namespace holds the KV of one model, with one set of weights and settings. The list covers both the store's memory and the
     disk tier.
 
-    The exit code is 1 if the store does not respond or --sample finds a damaged object. It is 2 for an invalid argument, or if
-    there is neither a store nor a disk tier.
+    For each place that it cannot see, the command prints a line that begins with "not listed".
+
+    The exit code is 1 if the store does not respond, if --sample finds a damaged object, or if the list would mislead because it
+    lacks a tenant's objects or the old store of an upgrade. It is 2 for an invalid argument, or if there is neither a store nor a
+    disk tier.
     """
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
@@ -227,14 +231,16 @@ def keys(
             with masters.noting_failure(files, failures):
                 memory = masters.listing(stack, settings, master_http)
         files.scan()
-        spaces, others = stored.by_namespace(files.sizes.keys() | (memory.keys if memory else set()))
+        found = files.sizes.keys() | (memory.keys if memory else set())
+        spaces, others = stored.by_namespace(found, tenant_tag(settings.tenant_id))
+        gaps = list(unlisted.gaps(settings, memory, files))
         rows = [_described(space, sample, memory, files) for _, space in sorted(spaces.items())]
         served = _models(engine or [])
     for row in rows:
         own = stored.fingerprint_in(row["namespace"])
         row["models"] = sorted({model for namespace, model in served if stored.fingerprint_in(namespace) == own})
     if as_json:
-        console.print(json.dumps({"namespaces": rows, "other_keys": others}))
+        console.print(json.dumps({"namespaces": rows, "other_keys": others, "not_listed": [gap.text for gap in gaps]}))
     else:
         columns = ["ranks", "blocks", "whole", "objects", *["files"] * bool(files.tiers)]
         shown = Table("namespace", *columns, "MiB", "read back", *["model"] * bool(engine))
@@ -250,8 +256,9 @@ def keys(
             console.print(f"{others} other keys")
         if len(rows) > 1 and not engine:
             console.print("to see each namespace's model, add --engine URL for each server")
+    unlisted.say([gap for gap in gaps if gap.misleads or not as_json])
     masters.end_if_failed(failures)
-    if any(row["broken"] for row in rows):
+    if any(row["broken"] for row in rows) or any(gap.misleads for gap in gaps):
         raise typer.Exit(1)
 
 
@@ -326,8 +333,10 @@ def clear(
     The command finds every disk tier that an engine of the local store has used. If you run your own master, list the disk tiers
     with --disk-dir. For each place that it cannot check, the command prints a line that begins with "not final".
 
-    The exit code is 1 if some objects remain, if Mooncake's SSD tier could restore them from its files, or if the store does not
-    respond. It is 2 for an invalid argument, such as an unknown namespace.
+    With a tenant_id, it removes only what that tenant's engines can load.
+
+    The exit code is 1 if some objects remain or may remain unseen, if Mooncake's SSD tier could restore them from its files, or if
+    the store does not respond. It is 2 for an invalid argument, such as an unknown namespace.
     """
     choices = clearing.Choices(
         force=force,

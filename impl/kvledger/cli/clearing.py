@@ -7,19 +7,22 @@ import contextlib
 import dataclasses
 import os
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import typer
 
 from kvledger.cli import masters, stored, stored_files
 from kvledger.cli.common import console, error_console
 from kvledger.errors import StoreError
+from kvledger.keys import tag_in, tenant_tag
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import show_local_store
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.store_size import capacities
 from kvledger.settings.config import Settings
+from kvledger.times import LEASE_S
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,7 +39,10 @@ class Choices:
 
 
 def clear(namespace: str, given: Settings, choices: Choices) -> None:
-    """With `force` this lists no keys, so it also works for any tenant, and where the master's HTTP port is closed."""
+    """With `force` this lists no keys, so it also works where the master's HTTP port is closed."""
+    tag = tenant_tag(given.tenant_id)
+    namespace = namespace.removesuffix(tag)
+    tags = masters.tags_in_memory(given)
     failures: list[StoreError] = []
     removed = 0
     with contextlib.ExitStack() as stack:
@@ -44,26 +50,28 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
         files = stored_files.find(stack, given, choices.folders, master_http=master_http)
         stack.callback(_say_doubts, namespace, given, files)
         stores, listings = _reach(stack, given, choices, files, failures)
-        wanted = set() if choices.force else _listed(namespace, listings, files, failures)
+        _mind_other_tenants(stack, namespace, given, stores)
+        is_blind = any(listing.is_blind for listing in listings)
+        wanted = set() if choices.force or is_blind else _listed(namespace, tag, listings, files, failures)
         if not choices.yes:
-            what = (
-                f"all objects of {namespace}, also those in use"
-                if choices.force
-                else f"{len(wanted)} objects of {namespace}"
-            )
+            what = f"{len(wanted) or 'all'} objects of {namespace}" + (", also those in use" if choices.force else "")
             typer.confirm(f"remove {what}?", abort=True)
         with files.clearing():
             removed_files = files.remove(namespace)
             for settings in stores:
                 with masters.noting_failure(files, failures), masters.client(without_transfers(settings)) as client:
-                    listed = [key for one in listings if one.settings is settings for key in wanted & one.keys]
-                    space = stored.Namespace(namespace, listed)
-                    removed += stored.clear(client, space, choices.timeout_s, force=choices.force)
+                    listing = next((one for one in listings if one.settings is settings), None)
+                    if listing is not None and is_blind:
+                        removed += _clear_unlisted(client, stored.key_prefixes(namespace, tags), listing, choices)
+                    else:
+                        space = stored.Namespace(namespace, list(wanted & listing.keys) if listing else [])
+                        removed += stored.clear(client, space, choices.timeout_s, force=choices.force, tags=tags)
             # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
             left = {key for one in listings for key in list_keys(one.port, host=one.host) if key in wanted}
+        unseen = [text for listing in listings if (text := listing.unlisted())]
         staying = files.staying(namespace)
         has_tier = files.has_running_tier() or any(map(_has_ssd_tier, stores))
-        if not (wanted or removed or removed_files or has_tier or staying):
+        if not (wanted or removed or removed_files or has_tier or staying or unseen):
             masters.end_if_failed(failures)
             raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
         if not failures and wanted:
@@ -77,9 +85,29 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
                 f"directory, or run this where it can be written: {_command(namespace)} --disk-dir DIR",
                 style="red",
             )
+        for text in unseen:
+            console.print(f"but objects that are in use may stay unseen: {text}. --force removes them all", style="red")
     masters.end_if_failed(failures)
-    if left or has_tier or staying:
+    if left or has_tier or staying or unseen:
         raise typer.Exit(1)
+
+
+def _mind_other_tenants(stack: contextlib.ExitStack, namespace: str, given: Settings, stores: list[Settings]) -> None:
+    """A master with tenants lets a client remove only the objects of its own tenant."""
+    for settings in () if given.uses_local_store else stores:
+        tenants = masters.tenants_if_told(settings)
+        if tenants is not None and tag_in(namespace):
+            raise typer.BadParameter(
+                f"{namespace!r} belongs to another tenant; set KVLEDGER_TENANT_ID to that tenant's tenant_id"
+            )
+        if others := masters.other_tenants(settings, tenants):
+            stack.callback(error_console.print, f"not final: {others}", style="yellow")
+
+
+def _clear_unlisted(client: StoreClient, prefixes: Sequence[str], listing: masters.Listing, choices: Choices) -> int:
+    """Nobody can tell what is left, unless the tenant has nothing at all. So this goes on until a lease has run out."""
+    timeout_s = min(choices.timeout_s, LEASE_S + stored.CLEAR_PAUSE_S)
+    return stored.remove_until(client, prefixes, lambda _: listing.is_blind and not listing.unlisted(), timeout_s)
 
 
 def _reach(
@@ -106,11 +134,11 @@ def _reach(
 
 
 def _listed(
-    namespace: str, listings: list[masters.Listing], files: stored_files.Files, failures: list[StoreError]
+    namespace: str, tag: str, listings: list[masters.Listing], files: stored_files.Files, failures: list[StoreError]
 ) -> set[str]:
     """The namespace's keys in all stores and folders."""
     files.scan()
-    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)))
+    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)), tag)
     if namespace not in spaces:
         masters.end_if_failed(failures)
         raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")

@@ -2,7 +2,7 @@
 
 import contextlib
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import typer
 
@@ -10,12 +10,17 @@ from kvledger.cli.common import error_console
 from kvledger.cli.stored import connected
 from kvledger.cli.stored_files import Files
 from kvledger.errors import StoreError
+from kvledger.keys import DEFAULT_TENANT, tag_in, tenant_tag
 from kvledger.local_store.attachment import find_local_store, show_local_store
 from kvledger.mooncake.host.addresses import split_address
+from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import join_address, list_keys
-from kvledger.mooncake.master_metrics import http_address
+from kvledger.mooncake.master_metrics import Tenant, http_address, read_tenants
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import Settings
+
+MOST_NAMES = 10
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,6 +31,26 @@ class Listing:
     host: str
     port: int
     keys: set[str]
+    tenants: Mapping[str, Tenant] | None = None
+    """None if the master ignores tenants."""
+
+    @property
+    def is_blind(self) -> bool:
+        """Whether the master cannot list this tenant's keys."""
+        return self.tenants is not None and self.settings.tenant_id != DEFAULT_TENANT
+
+    def unlisted(self) -> str:
+        """What the tenant has in the store now, if the master cannot list it. Empty if there is certainly nothing."""
+        if not self.is_blind:
+            return ""
+        tenant_id = self.settings.tenant_id
+        if tenant_id not in (self.tenants or ()):
+            return f"the master does not know the tenant {tenant_id!r}; correct tenant_id"
+        space = space_of(self.settings, None)
+        if space is not None and not any(space.used.values()):
+            return ""
+        has = f", which has {readable(int(space.used['memory']))} in memory" if space else ""
+        return f"Mooncake cannot list the objects of the tenant {tenant_id!r}{has}"
 
 
 @contextlib.contextmanager
@@ -49,6 +74,7 @@ def attached(settings: Settings) -> Iterator[Settings]:
 
 def listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | None) -> Listing:
     """The local store stays until `stack` ends."""
+    tags = tags_in_memory(settings)
     if not master_http:
         settings = stack.enter_context(attached(settings))
     address = master_http or http_address(settings)
@@ -59,7 +85,38 @@ def listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | 
     except ValueError as error:
         raise typer.BadParameter(f"--master-http {address} is not HOST:PORT, like 10.0.0.7:9003") from error
     settings = dataclasses.replace(settings, master_http=join_address(host, port))
-    return Listing(settings, host, port, set(list_keys(port, host=host)))
+    if settings.tenant_id == DEFAULT_TENANT:
+        return Listing(settings, host, port, set(list_keys(port, host=host)), tenants_if_told(settings))
+    if (tenants := read_tenants(settings.master_http)) is not None:
+        return Listing(settings, host, port, set(), tenants)
+    keys = {key for key in list_keys(port, host=host) if tag_in(key.rsplit("@", 3)[0]) in tags}
+    return Listing(settings, host, port, keys)
+
+
+def tags_in_memory(given: Settings) -> list[str]:
+    """The `tenant_tag` of each kind of key that the tenant's engines load from the store's memory (`local_store/rejoin.py`)."""
+    tag = tenant_tag(given.tenant_id)
+    info = show_local_store(given) if tag and given.uses_local_store else None
+    return [tag] if info is not None and info.has_tenants_in_keys else [tag, ""]
+
+
+def tenants_if_told(settings: Settings) -> Mapping[str, Tenant] | None:
+    """None if the master ignores tenants, or its HTTP port does not answer."""
+    with contextlib.suppress(StoreError):
+        return read_tenants(address) if (address := http_address(settings)) else None
+    return None
+
+
+def other_tenants(settings: Settings, tenants: Mapping[str, Tenant] | None) -> str:
+    """Says which other tenants have objects in the memory. Empty if none has."""
+    names = sorted(name for name, one in (tenants or {}).items() if one.used and name != settings.tenant_id)
+    if not names:
+        return ""
+    shown = ", ".join(map(repr, names[:MOST_NAMES])) + (", …" if len(names) > MOST_NAMES else "")
+    return (
+        f"the command sees only the tenant {settings.tenant_id!r}, and other tenants have objects in the store: {shown}. "
+        "Set KVLEDGER_TENANT_ID to the engine's tenant_id"
+    )
 
 
 def client(settings: Settings, buffer_bytes: int = 0) -> contextlib.AbstractContextManager[MooncakeClient]:

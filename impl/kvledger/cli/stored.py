@@ -7,13 +7,13 @@ import random
 import time
 import urllib.parse
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from kvledger.clock import running_time
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key
+from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key, tag_in
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
@@ -44,7 +44,7 @@ class Namespace:
     notes: list[str] = field(default_factory=list)
     """Keys that belong to no block (`scheduler/conversations/notes.py`)."""
     shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
-    """By cache group and block hash: how many shards there are, by format and by the number of shards of the writer."""
+    """By cache group and block hash: how many shards there are, by the key's beginning and by the writer's number of shards."""
     ranks: dict[tuple[int, int], set[int]] = field(default_factory=lambda: defaultdict(set))
     """Shards that are seen at all, by cache group and that number. A group whose ranks are copies has fewer shards."""
 
@@ -57,8 +57,11 @@ class Namespace:
         )
 
 
-def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
-    """Namespaces by name (with the epoch, if there is one), and how many keys are not kvledger's."""
+def by_namespace(keys: Iterable[str], tag: str = "") -> tuple[dict[str, Namespace], int]:
+    """Namespaces by name (with the epoch, if there is one), and the number of other keys.
+
+    With a `tenant_tag`, a namespace has that tenant's keys and the tenantless keys. Without, each tenant has its own namespaces.
+    """
     found: dict[str, Namespace] = {}
     others = 0
     for key in keys:
@@ -71,20 +74,23 @@ def by_namespace(keys: Iterable[str]) -> tuple[dict[str, Namespace], int]:
             continue
         if parsed.group == SEED_GROUP:  # kvledger's, but of no namespace
             continue
-        name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace) if part)
+        if tag and tag_in(parsed.namespace) not in ("", tag):
+            others += 1
+            continue
+        name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace.removesuffix(tag)) if part)
         space = found.setdefault(name, Namespace(name))
         if is_note(key):
             space.notes.append(key)
             continue
         space.keys.append(key)
-        space.shards[parsed.group, parsed.block_hash][key.partition("@")[0], parsed.shards] += 1
+        space.shards[parsed.group, parsed.block_hash][key.rsplit("@", 3)[0], parsed.shards] += 1
         space.ranks[parsed.group, parsed.shards].add(parsed.shard)
     return found, others
 
 
 def fingerprint_in(namespace: str) -> str:
-    """A namespace's name without its cache prefix and its epoch."""
-    return namespace.rpartition("@")[2].partition(".")[0]
+    """A namespace's name without its cache prefix, its epoch and its tenant."""
+    return namespace.removesuffix(tag_in(namespace)).rpartition("@")[2].partition(".")[0]
 
 
 def sizes(host: str, port: int, keys: list[str]) -> dict[str, int]:
@@ -133,10 +139,10 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     return lost
 
 
-def key_prefixes(namespace: str) -> tuple[str, ...]:
-    """How the namespace's keys begin, in each format."""
+def key_prefixes(namespace: str, tags: Iterable[str] = ("",)) -> tuple[str, ...]:
+    """How the namespace's keys begin, in each format and with each `tenant_tag`."""
     # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
-    return tuple(f"{start}@{namespace}@r" for start in FORMATS)
+    return tuple(f"{start}@{namespace}{tag}@r" for tag in dict.fromkeys(tags) for start in FORMATS)
 
 
 def remove(client: StoreClient, prefixes: Iterable[str], *, force: bool) -> int:
@@ -151,7 +157,9 @@ def remove(client: StoreClient, prefixes: Iterable[str], *, force: bool) -> int:
     return sum(counts)
 
 
-def clear(client: StoreClient, space: Namespace, timeout_s: float, *, force: bool = False) -> int:
+def clear(
+    client: StoreClient, space: Namespace, timeout_s: float, *, force: bool = False, tags: Sequence[str] = ("",)
+) -> int:
     """Remove the namespace's objects, and return their number. Without `force`, an object that is being read stays.
 
     Tries again until as many objects as `space.keys` are gone or the time is up, because a lookup leases an object for seconds.
@@ -159,9 +167,22 @@ def clear(client: StoreClient, space: Namespace, timeout_s: float, *, force: boo
     Raises:
         StoreError: the store refuses.
     """
+    prefixes = key_prefixes(space.name, tags)
+    return remove_until(client, prefixes, lambda removed: removed >= len(space.keys), timeout_s, force=force)
+
+
+def remove_until(
+    client: StoreClient,
+    prefixes: Sequence[str],
+    is_done: Callable[[int], bool],
+    timeout_s: float,
+    *,
+    force: bool = False,
+) -> int:
+    """Repeat `remove` until the time is up. `is_done` gets the number of removed objects, and may end this earlier."""
     deadline, removed = running_time() + timeout_s, 0
     while True:
-        removed += remove(client, key_prefixes(space.name), force=force)
-        if removed >= len(space.keys) or running_time() >= deadline:
+        removed += remove(client, prefixes, force=force)
+        if is_done(removed) or running_time() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - running_time())))

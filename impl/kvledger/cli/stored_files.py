@@ -11,8 +11,9 @@ from kvledger.cli.stored import key_prefixes
 from kvledger.disk.folder import Folder
 from kvledger.disk.layout import TOP
 from kvledger.disk.place import folder_path
+from kvledger.disk.tenants import as_seen_by
 from kvledger.errors import ConfigError
-from kvledger.keys import CHECKED, FORMATS
+from kvledger.keys import CHECKED, DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.local_store import known_folders, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
@@ -44,7 +45,8 @@ def find(
         stack.callback(tier.close, CLOSE_WAIT_S)
         with _told(tier):
             tier.open()
-    return Files(distinct([*roots, *(root for root in known if root not in missing)]), missing, others)
+    roots += [root for root in known if root not in missing]
+    return Files(distinct(roots), missing, others, settings.tenant_id)
 
 
 def _named_by(flag: str, text: str) -> Path:
@@ -92,8 +94,16 @@ def shared_folder(settings: Settings) -> str | None:
 class Files:
     """The objects in these folders, with those that still wait for their migration. Each method may raise ConfigError."""
 
-    def __init__(self, roots: Sequence[Path], missing: Sequence[Path] = (), others: Sequence[Tier] = ()) -> None:
-        self.folders = [Folder(root) for root in roots]
+    def __init__(
+        self,
+        roots: Sequence[Path],
+        missing: Sequence[Path] = (),
+        others: Sequence[Tier] = (),
+        tenant_id: str = DEFAULT_TENANT,
+    ) -> None:
+        self._tenant_id = tenant_id
+        self._tags = tenant_tag(tenant_id), ""
+        self.folders = [as_seen_by(tenant_id, Folder(root)) for root in roots]
         self.tiers = [*self.folders, *others]
         for folder in self.folders:  # `open` would make the folder
             folder.is_writable = not folder.is_read_only()
@@ -109,7 +119,7 @@ class Files:
     def scan(self) -> None:
         for folder in self.folders:
             with _told(folder):
-                for bucket, stored in migration.old_objects(folder.root):
+                for bucket, stored in migration.old_objects(folder.root, self._tenant_id):
                     self._old[stored.key] = bucket, stored
                     self.sizes[stored.key] = stored.size
         for tier in self.tiers:
@@ -148,18 +158,18 @@ class Files:
 
     def remove(self, namespace: str) -> int:
         """Delete the namespace's files, and return their number. Call this within `clearing`."""
-        prefixes = key_prefixes(namespace)
+        prefixes = key_prefixes(namespace, self._tags)
         removed = 0
         for tier in self.writable:
             with _told(tier):
                 if isinstance(tier, Folder):
-                    removed += migration.remove_old_objects(tier.root, prefixes)
+                    removed += migration.remove_old_objects(tier.root, prefixes, self._tenant_id)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
         return removed
 
     def staying(self, namespace: str) -> dict[str, set[str]]:
         """The namespace's keys in each read-only tier that has some."""
-        prefixes = key_prefixes(namespace)
+        prefixes = key_prefixes(namespace, self._tags)
         found = {}
         for tier in self.tiers:
             if tier not in self.writable:

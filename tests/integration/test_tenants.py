@@ -1,0 +1,237 @@
+"""Tenants share no new KV, keep the KV of 0.8.0, and see their own figures and objects."""
+
+import json
+import types
+
+import pytest
+
+from kvledger.cli import tenant_check
+from kvledger.cli.verify.store import Store
+from kvledger.disk.folder import Folder
+from kvledger.keys import KeySpace, tenant_tag
+from kvledger.local_store.attachment import find_local_store
+from kvledger.mooncake.codes import Code, describe
+from kvledger.observe import metrics
+from kvledger.observe.store_watch import space_of, watch_store
+from kvledger.settings.loading import load_settings
+from kvledger_conformance.engine.compat import STATE
+from tests.support.commands import kvledger
+from tests.support.earlier import run_with
+from tests.support.fleets import HIT, PROMPTS, empty_memory, fleet, keys_in, serve_all
+from tests.support.live import on_embedded
+from tests.support.secret_files import FIRST, write_secrets
+from tests.support.stores import put_bytes
+from tests.support.tenants import MIB, TenantStore, store_with_tenants
+
+RELEASE_0_8 = "2cf16f75"
+ODD = '../a@"b"'
+"""Mooncake escapes the quotes in some of its metrics."""
+
+
+@pytest.fixture(scope="module")
+def tenants(tmp_path_factory):
+    quotas = {"default": 8, ODD: 4, "a": 8, "b": 8, "team": 8, "idle": 1}
+    with store_with_tenants(tmp_path_factory.mktemp("tenants"), 64, quotas) as running:
+        yield running
+
+
+def command(store, tenant_id, *arguments):
+    config = {"kv_connector": "MooncakeLedgerConnector", "kv_role": "kv_both"}
+    config["kv_connector_extra_config"] = store.values(tenant_id)
+    return kvledger(*arguments, "--kv-transfer-config", json.dumps(config))
+
+
+def keys_of(tenant_id, namespace, count=2):
+    space = KeySpace(namespace=namespace, tenant=tenant_tag(tenant_id))
+    return space.object_keys(shard=0, names=[b"%d" % number for number in range(count)])
+
+
+# -- KV ------------------------------------------------------------------------
+
+
+def test_no_tenant_hits_what_another_has_written_into_the_local_store_or_its_disk_tier(store, folder, tmp_path):
+    with fleet(store, tmp_path, "") as start:
+        engines = [start(tenant_id=name, disk_dir=str(folder.root)) for name in ("default", ODD, "b")]
+        for first, prompt in enumerate(PROMPTS[: len(engines)]):
+            in_turn = engines[first:] + engines[:first]
+            assert [serve_all(engine, [prompt]) for engine in in_turn] == [[0]] * 3
+        for is_from_disk in (False, True):
+            if is_from_disk:
+                empty_memory(engines[0])
+            assert [serve_all(engine, PROMPTS[:3]) for engine in engines] == [[HIT] * 3] * 3
+
+
+def test_a_master_that_ignores_tenants_keeps_the_objects_of_named_tenants_apart(engines):
+    assert [serve_all(engines(tenant_id=name), PROMPTS[:1]) for name in ("a", "b", "default", "a")] == [
+        [0],
+        [0],
+        [0],
+        [HIT],
+    ]
+
+
+OLD_ENGINES = """
+import ast, sys, types
+from pathlib import Path
+from tests.support.fleets import PROMPTS, serve_all
+from tests.support.live import live_engine, on_embedded
+for facts in ast.literal_eval(sys.argv[2]):
+    if "embedded_dir" in facts:
+        facts["around"] = on_embedded(Path(facts.pop("embedded_dir")))
+    with live_engine(types.SimpleNamespace(master_address=sys.argv[1]), num_blocks=129, **facts) as engine:
+        serve_all(engine, PROMPTS[:2])
+"""
+
+
+def fill_with_0_8(store, engines, tmp_path_factory):
+    run_with(RELEASE_0_8, tmp_path_factory.mktemp("old"), "-c", OLD_ENGINES, store.master_address, repr(engines))
+
+
+@pytest.mark.deep
+def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(tenants, tmp_path, tmp_path_factory):
+    secret = str(write_secrets(tmp_path / "secret", FIRST))
+    kinds = {
+        "plain": {},
+        "compressed": {"compression": "zstd"},
+        "sealed": {"secret_file": secret},
+        "unchecked": {"integrity": "off"},
+        "two ranks": {"ranks": 2, "heads": 4},
+        "states": {"windows": (None, 6, STATE)},
+    }
+    old = [
+        facts | {"cache_prefix": name, "tenant_id": "a", "disk_dir": str(tmp_path / name)}
+        for name, facts in kinds.items()
+    ]
+    fill_with_0_8(tenants, old, tmp_path_factory)
+    with fleet(tenants, tmp_path, "") as start:
+        for facts in old:
+            from_memory = start(**facts | {"disk_dir": None, "role": "kv_consumer"})
+            assert serve_all(from_memory, PROMPTS[:2]) == [HIT] * 2, facts
+        empty_memory(from_memory)
+    for facts in old:
+        with fleet(tenants, tmp_path, "") as start:
+            default, a, b = (start(**facts | {"tenant_id": name}) for name in ("default", "a", "b"))
+            assert serve_all(default, PROMPTS[2:3]) == [0]
+            assert serve_all(a, PROMPTS[:4]) == [HIT, HIT, 0, 0], facts
+            assert serve_all(b, PROMPTS[2:4]) == [0, 0], facts
+            assert serve_all(default, PROMPTS[3:4]) == [0], facts
+
+            # The changelog's command ends the sharing of the old files. What a tenant has hit, it has stored again.
+            result = command(tenants, "default", "keys", "--json", "--disk-dir", facts["disk_dir"])
+            listed = [row["namespace"] for row in json.loads(result.stdout)["namespaces"]]
+            (shared,) = [name for name in listed if any(other.startswith(f"{name}-t") for other in listed)]
+            result = command(tenants, "default", "clear", shared, "--force", "--yes", "--disk-dir", facts["disk_dir"])
+            assert result.exit_code == 0, result.output
+            assert serve_all(b, PROMPTS[:2]) == [0, 0], facts
+            if "windows" not in facts:
+                assert serve_all(a, PROMPTS[:2]) == [HIT] * 2, facts
+            for engine in (default, a, b):  # the other tests of this store expect empty tenants
+                engine.clients["rank0"]._inner.remove_by_prefix("kvl", force=True)
+
+
+@pytest.mark.deep
+def test_a_tenant_hits_its_objects_in_a_local_store_of_0_8(tmp_path, tmp_path_factory):
+    nowhere, place = types.SimpleNamespace(master_address=""), tmp_path / "store"
+    try:
+        fill_with_0_8(nowhere, [{"tenant_id": "a", "embedded_dir": str(place)}], tmp_path_factory)
+        with fleet(nowhere, tmp_path, "") as start:
+            assert serve_all(start(tenant_id="a", around=on_embedded(place)), PROMPTS[:3]) == [HIT, HIT, 0]
+    finally:
+        if running := find_local_store(load_settings({"embedded_dir": str(place)}, {})):
+            running.stop()
+
+
+# -- figures -------------------------------------------------------------------
+
+
+def watched(store, tenant_id):
+    watch = watch_store(load_settings(store.values(tenant_id), {}), None)
+    watch.close()
+    return watch
+
+
+@pytest.mark.parametrize(("tenant_id", "quota"), [(ODD, 4 * MIB), ("default", 8 * MIB)])
+def test_the_figures_are_those_of_the_tenants_quota(tenants, tenant_id, quota):
+    settings = load_settings(tenants.values(tenant_id), {})
+    with tenants.client(tenant_id) as client:
+        for number in range(1000):
+            put_bytes(client, [f"filler {number}"], bytes(MIB // 2))
+            if (space := space_of(settings, None)).evicted:
+                break
+        room = Store(settings, guarded=True).room()
+        client.remove_by_prefix("filler", force=True)
+    assert (space.capacity, space.is_quota) == ({"memory": quota}, True)
+    assert quota / 2 < space.used["memory"] <= quota
+    assert space.evicted > 0
+    assert room < quota / 2
+    idle = space_of(load_settings(tenants.values("idle"), {}), None)
+    assert (idle.used, idle.evicted, idle.written) == ({"memory": 0}, 0, 0)
+
+
+def test_each_tenant_has_its_own_label_and_an_unknown_tenant_has_no_figures(tenants):
+    capacities = {}
+    for name in ("default", "idle", "unknown"):
+        watch = watched(tenants, name)
+        watch.poll(0)
+        capacities[watch._store] = watch.readings.get(metrics.STORE_CAPACITY.series(watch._store, "memory"))
+    assert list(capacities.values()) == [8 * MIB, MIB, None]
+
+
+def test_the_doctor_names_the_quota_and_a_master_that_ignores_the_tenant(tenants, store):
+    assert "of its quota of 1" in tenant_check.describe(load_settings(tenants.values("idle"), {}))
+    plain = TenantStore(store.master_address, store.metrics_port)
+    assert "ignores tenant_id" in tenant_check.describe(load_settings(plain.values("idle"), {}))
+    assert tenant_check.describe(load_settings(plain.values(None), {})) == ""
+
+
+def test_a_refused_put_claims_no_full_store(tenants):
+    with tenants.client("idle") as client:
+        (code,) = put_bytes(client, ["large"], bytes(2 * MIB))
+    assert "raise the quota" in describe(code)
+    assert "is full" not in describe(Code.NO_AVAILABLE_HANDLE)
+    assert "small pieces" in describe(Code.NO_AVAILABLE_HANDLE)
+
+
+# -- commands ------------------------------------------------------------------
+
+
+def test_keys_fails_until_clear_has_removed_the_objects_that_it_cannot_list(tenants):
+    keys = keys_of("team", "ns") + keys_of("default", "ns")  # the second form is that of 0.8.0
+    with tenants.client("team") as team, tenants.client("default") as default:
+        assert put_bytes(team, keys, b"kv") + put_bytes(default, keys[2:], b"kv") == [0] * 6
+        for tenant_id, code in (("team", 1), (None, 1), ("default", 0), ("unknown", 1), ("idle", 0)):
+            result = command(tenants, tenant_id, "keys")
+            assert (result.exit_code, "'team'" in result.stderr or tenant_id == "unknown") == (code, True), tenant_id
+        assert team.exists(keys[:1]) == [1]  # a lease
+        result = command(tenants, "team", "clear", "ns", "--yes", "--timeout-s=0")
+        assert (result.exit_code, "3 objects removed" in result.output) == (1, True)
+        assert command(tenants, "default", "clear", f"ns{tenant_tag('team')}", "--yes", "--force").exit_code == 2
+        assert command(tenants, "team", "clear", "ns", "--yes", "--force").exit_code == 0
+        assert command(tenants, "team", "keys").exit_code == 0
+        assert (team.exists(keys), default.exists(keys[2:])) == ([0] * 4, [1] * 2)
+
+
+def test_keys_and_clear_of_a_tenant_leave_the_other_tenants_of_a_local_store_alone(start_store, tmp_path):
+    folder = Folder(tmp_path / "disk")
+    with fleet(start_store(disk_dir=str(folder.root)), tmp_path, "") as start:
+        engines = {name: start(tenant_id=name) for name in ("default", "a", "b")}
+        for engine in engines.values():
+            serve_all(engine, PROMPTS[:1])
+        namespace, before = engines["a"].connector.snapshot()["namespace"], keys_in(folder)
+
+        def listed(tenant_id):
+            rows = json.loads(kvledger("keys", "--json", KVLEDGER_TENANT_ID=tenant_id).stdout)["namespaces"]
+            return {row["namespace"]: (row["whole"], row["files"]) for row in rows}
+
+        assert listed("a") == {namespace: (4, 4)}
+        assert listed("default") == {namespace + tenant_tag(name): (4, 4) for name in engines}
+        assert kvledger("clear", namespace, "--yes", KVLEDGER_TENANT_ID="a").exit_code == 0
+        assert listed("a") == {}
+        assert before - keys_in(folder) == {key for key in before if tenant_tag("a") in key}
+        assert [serve_all(engine, PROMPTS[:1]) for engine in engines.values()] == [[HIT], [0], [HIT]]
+
+
+def test_keys_fails_while_engines_also_load_from_an_old_store(tenants, store):
+    both = f"{tenants.master_address} to {store.master_address}"
+    result = kvledger("keys", "--master-http", f"127.0.0.1:{store.metrics_port}", MOONCAKE_MASTER=both)
+    assert (result.exit_code, "old store" in result.stderr) == (1, True)
