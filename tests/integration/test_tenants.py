@@ -201,7 +201,7 @@ def test_keys_fails_until_clear_has_removed_the_objects_that_it_cannot_list(tena
         assert put_bytes(team, keys, b"kv") + put_bytes(default, keys[2:], b"kv") == [0] * 6
         for tenant_id, code in (("team", 1), (None, 1), ("default", 0), ("unknown", 1), ("idle", 0)):
             result = command(tenants, tenant_id, "keys")
-            assert (result.exit_code, "'team'" in result.stderr or tenant_id == "unknown") == (code, True), tenant_id
+            assert (result.exit_code, "'team'" in result.output or tenant_id == "unknown") == (code, True), tenant_id
         assert team.exists(keys[:1]) == [1]  # a lease
         result = command(tenants, "team", "clear", "ns", "--yes", "--timeout-s=0")
         assert (result.exit_code, "3 objects removed" in result.output) == (1, True)

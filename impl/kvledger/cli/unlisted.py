@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from kvledger.cli import masters
-from kvledger.cli.common import error_console
+from kvledger.cli.common import console, error_console
 from kvledger.cli.stored_files import Files
 from kvledger.settings.config import Settings
 
@@ -17,7 +17,8 @@ class Gap(NamedTuple):
 
 def say(found: Iterable[Gap]) -> None:
     for gap in found:
-        error_console.print(f"not listed: {gap.text}", style="red" if gap.misleads else "yellow")
+        output, style = (error_console, "red") if gap.misleads else (console, "yellow")
+        output.print(f"not listed: {gap.text}", style=style)
 
 
 def gaps(given: Settings, memory: masters.Listing | None, files: Files) -> Iterator[Gap]:

@@ -247,7 +247,7 @@ class Folder(Tier):
         return earlier.Digests.union(self.distance.each(in_subfolder, range(SUBFOLDERS)))
 
     def _publish_earlier(self, digests: earlier.Digests) -> None:
-        data = digests.to_bytes()
+        data = bytearray(digests.to_bytes())
         self._publish(f"{self._top}/{EARLIER}", memoryview(data), len(data), durable=True)
 
     def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
