@@ -232,9 +232,7 @@ class Folder(Tier):
             return
         self._make_folders()
         digests = self._tenantless_files()
-        if not digests:  # an empty file is whole at once
-            os.close(self._access.open_or_create(path, os.O_RDONLY))
-        elif not os.access(path, os.F_OK):  # otherwise another writer was faster, and `digests` may have its new files
+        if not os.access(path, os.F_OK):  # otherwise another writer was faster, and `digests` may have its new files
             self._publish_earlier(digests)
 
     def _tenantless_files(self) -> earlier.Digests:
@@ -247,8 +245,11 @@ class Folder(Tier):
         return earlier.Digests.union(self.distance.each(in_subfolder, range(SUBFOLDERS)))
 
     def _publish_earlier(self, digests: earlier.Digests) -> None:
-        data = bytearray(digests.to_bytes())
-        self._publish(f"{self._top}/{EARLIER}", memoryview(data), len(data), durable=True)
+        path, data = f"{self._top}/{EARLIER}", bytearray(digests.to_bytes())
+        if data:
+            self._publish(path, memoryview(data), len(data), durable=True)
+        else:  # an empty file is whole at once
+            os.close(self._access.open_or_create(path, os.O_RDWR | os.O_TRUNC))
 
     def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
         """Each file appears whole or not at all. The files share the calls for their room.
