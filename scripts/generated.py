@@ -41,8 +41,8 @@ def shown(default: object) -> str:
 GROUPS = {
     "main": "global_segment_size disk_dir disk_size secret_file save_decode_cache write_policy master_server_address mode protocol",
     "storage": "compression inherit_disk_dir ssd_tier_dir max_kept_bytes embedded_linger_s embedded_dir",
-    "cluster": "start_without_store require_store master_http local_hostname device_name device_name_per_gpu metadata_server tenant_id "
-    "local_kv_events",
+    "cluster": "start_without_store require_store master_http local_hostname device_name device_name_per_gpu metadata_server "
+    "tenant_id local_kv_events",
     "sharing": "cache_prefix enable_lookup share_tp trust_media_names weights_version weights_digest fixed_weights "
     "training_run read_weights read_only_calls",
     "logs": "log_requests record_dir metrics_address trace_dir",

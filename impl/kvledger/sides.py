@@ -243,7 +243,7 @@ class Sides:
 
     def after_start(self) -> tuple[int, frozenset[state.Problem], Result] | None:
         """In a rank: its number, its problems, and the result of its self-test."""
-        return self.rank and (self.rank.parts.rank, self.rank.problems(), self._self_test)
+        return None if self.rank is None else (self.rank.parts.rank, self.rank.problems(), self._self_test)
 
     def handshake(self) -> RankHandshake:
         return RankHandshake(self.joined, self.keys.agreement, self.replicas)

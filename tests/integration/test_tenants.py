@@ -5,13 +5,15 @@ import types
 
 import pytest
 
-from kvledger.cli import tenant_check
+from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cli.verify.store import Store
 from kvledger.disk.folder import Folder
 from kvledger.keys import KeySpace, tenant_tag
 from kvledger.local_store.attachment import find_local_store
+from kvledger.mooncake import tenant_check
 from kvledger.mooncake.codes import Code, describe
 from kvledger.observe import metrics
+from kvledger.observe.store_size import say_store_size
 from kvledger.observe.store_watch import space_of, watch_store
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import STATE
@@ -182,6 +184,23 @@ def test_the_doctor_names_the_quota_and_a_master_that_ignores_the_tenant(tenants
     plain = TenantStore(store.master_address, store.metrics_port)
     assert "ignores tenant_id" in tenant_check.describe(load_settings(plain.values("idle"), {}))
     assert tenant_check.describe(load_settings(plain.values(None), {})) == ""
+
+
+def test_the_start_names_the_quota_and_a_master_that_ignores_the_tenant(tenants, store, engines, caplog):
+    plan = GroupPlan(
+        groups=(Group(index=0, block_size=16, layer_names=("a",)),),
+        hash_block_size=16,
+        num_blocks=64,
+        num_ranks=1,
+        max_blocks_per_request=8,
+        shard_bytes=MIB,
+    )
+    size = say_store_size(load_settings(tenants.values("team"), {}), plan, None)
+    assert size.memory_bytes == 8 * MIB
+    assert "in the tenant's quota of 8.0 MiB" in size.text
+    assert "raise the quota" in caplog.text
+    engines(tenant_id="team", master_http=f"127.0.0.1:{store.metrics_port}")
+    assert "the master ignores tenant_id" in caplog.text
 
 
 def test_a_refused_put_claims_no_full_store(tenants):

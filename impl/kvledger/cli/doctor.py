@@ -34,6 +34,7 @@ from kvledger.errors import ConfigError, KvledgerError, SetupError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
+from kvledger.mooncake import tenant_check
 from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import (
     check_direct,
@@ -531,8 +532,9 @@ def round_trip(settings: Settings) -> Findings:
         yield Finding(True, f"{where} works: a test object was written and read back")
     else:
         yield _wrong(
-            f"{where} has no space: it is full, or no process contributes memory to it; start a storage node "
-            "(kvledger store), or use mode 'embedded' with a global_segment_size"
+            f"{where} has no space: it is full, or no process contributes memory to it, or its free memory is in small "
+            "pieces, or the tenant's quota is used up; start a storage node (kvledger store), use mode 'embedded' with a "
+            "global_segment_size, or raise the quota"
         )
 
 
@@ -551,9 +553,11 @@ def _tested(settings: Settings, segment_bytes: int, *, needs_room: bool) -> bool
 
 @_check
 def eviction(settings: Settings) -> Findings:
-    """The eviction flags of the operator's master. An engine also works with other flags, so this only warns."""
+    """The eviction flags of the operator's master, and the tenant's quota. An engine works either way, so this only warns."""
     if settings.master_server_address is not None:
         yield Finding(True, master_flags.describe(settings.master_server_address))
+        if tenant := tenant_check.describe(settings):
+            yield Finding(True, tenant)
 
 
 def old_store(settings: Settings) -> Findings:

@@ -163,16 +163,26 @@ SUPERSEDED = _metric(
     "tier",
 )
 
-# -- the whole store: each of its engines reports the same figures -----------------
+# -- the whole store, or a tenant's quota: each of its engines reports the same figures --
 
 STORE_USED = _metric(
-    Type.GAUGE, "store_used_bytes", "Bytes in use in the whole store's memory or disk tier", "store", "tier"
+    Type.GAUGE,
+    "store_used_bytes",
+    "Bytes in use in the store's memory or disk tier. Under a quota, the memory is the tenant's own",
+    "store",
+    "tier",
 )
-STORE_CAPACITY = _metric(Type.GAUGE, "store_capacity_bytes", "Capacity of the whole store in bytes", "store", "tier")
+STORE_CAPACITY = _metric(
+    Type.GAUGE,
+    "store_capacity_bytes",
+    "Capacity of the store's memory or disk tier in bytes, or the tenant's quota of memory",
+    "store",
+    "tier",
+)
 STORE_EVICTS = _metric(
     Type.GAUGE,
     "store_evicted_bytes_per_second",
-    "Rate of eviction from the whole store's memory over the last minute",
+    "Rate of eviction from the store's memory, or from the tenant's quota, over the last minute",
     "store",
 )
 DISK_EVICTED_AGE = _metric(

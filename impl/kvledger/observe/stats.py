@@ -77,7 +77,9 @@ class Summary(LedgerStats):
         return said
 
     def _values(self, metric: Metric, label: str | tuple[str, ...] = "") -> list[float]:
-        series = ((*name.partition(SEPARATOR), value) for name, value in self.data.items() if not has_ended(name, value))
+        series = (
+            (*name.partition(SEPARATOR), value) for name, value in self.data.items() if not has_ended(name, value)
+        )
         return [value for name, _, labels, value in series if name == metric.name and labels.endswith(label)]
 
 

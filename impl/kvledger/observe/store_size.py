@@ -5,7 +5,7 @@ import math
 from typing import NamedTuple
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.mooncake.host.memory import GIB, grown_size, shared_in_use
+from kvledger.mooncake.host.memory import GIB, grown_size, readable, shared_in_use
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import Settings
 
@@ -39,8 +39,10 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
 
     `local_bytes` is the memory of the local store, if the engine uses that store.
     """
-    tiers = {"memory": float(local_bytes)} if local_bytes else capacities(settings)
-    capacity, disk_bytes = tiers.get("memory", 0), disk_bytes or tiers.get("disk", 0)
+    space = None if local_bytes else space_of(settings, None)
+    tiers = space.capacity if space else {"memory": float(local_bytes or 0)}
+    is_quota = space is not None and space.is_quota
+    capacity, disk_bytes = tiers["memory"], disk_bytes or tiers.get("disk", 0)
     if not plan.stored_bytes or not plan.groups:
         return StoreSize(capacity, "gets no KV from this engine, which neither saves nor loads")
 
@@ -49,16 +51,21 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     wanted = wanted_bytes(plan) // GIB
     if local_bytes:
         remedy = _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=settings.has_auto_size)
+    elif is_quota:
+        remedy = f"raise the quota of the tenant {settings.tenant_id!r} to {wanted} GiB for each such engine"
     else:
         remedy = f"give the store {wanted} GiB for each such engine (global_segment_size of its storage nodes)"
     if not capacity:
         return StoreSize(0, f"has an unknown size. This engine's own cache holds {own:,} tokens, so {remedy}")
 
     held = plan.end(int(USABLE * capacity / plan.stored_bytes))
-    text = f"holds about {held:,} tokens in {capacity / GIB:.3g} GiB of memory"
+    memory = readable(capacity)
+    text = f"holds about {held:,} tokens in " + (
+        f"the tenant's quota of {memory}" if is_quota else f"{memory} of memory"
+    )
     if disk_bytes:
         on_disk = plan.end(int(USABLE_ON_DISK * disk_bytes / plan.stored_bytes))
-        text += f" and about {on_disk:,} in {disk_bytes / GIB:.4g} GiB of disk"
+        text += f" and about {on_disk:,} in {readable(disk_bytes)} of disk"
         held = max(held, on_disk)  # the disk also has what is in memory
     if capacity < wanted * GIB and held < ENOUGH * own and (disk_bytes or not has_disk):
         logger.warning(_TOO_SMALL, f"{held:,}", f"{own:,}", remedy)

@@ -12,6 +12,7 @@ from kvledger.errors import StoreError
 from kvledger.health import Health
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
+from kvledger.mooncake import tenant_check
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.meter import Meter
@@ -58,6 +59,8 @@ def make_scheduler_side(
     say_secrets(settings, keys)
     if settings.start_without_store and settings.is_direct:
         logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
+    if attachment is None and (line := tenant_check.warning(settings)):
+        logger.warning("kvledger: %s", line)
     meter = Meter(clock)
     health = store_health(settings, "lookups", clock)
     tiers = start_tiers(connect, settings, health, meter)

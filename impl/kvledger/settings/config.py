@@ -145,7 +145,8 @@ class Settings:
     tenant_id: str = _setting(
         "default",
         config_values.tenant,
-        "The Mooncake tenant that owns the objects. Set it for a multi-tenant master (`--enable_multi_tenants`).",
+        "The tenant that owns the engine's KV in the store and in the disk tier. With your own master, it needs "
+        "`--enable_multi_tenants`.",
     )
     local_hostname: str | None = _setting(
         None,
@@ -315,7 +316,7 @@ class Settings:
     refused_retry_s: float = _setting(
         1.0,
         config_values.seconds(may_be_0=True),
-        "How long a rank keeps retrying when a full store rejects its objects. All of the rank's saves draw on this "
+        "How long a rank keeps retrying when the store has no room for its objects. All of the rank's saves draw on this "
         "time budget, and successful saves replenish it. Raise it if the master is slow to evict.",
     )
     lookup_timeout_s: float = _setting(

@@ -1,0 +1,35 @@
+"""What `kvledger doctor` and a starting engine say about the tenant."""
+
+from kvledger.errors import StoreError
+from kvledger.keys import DEFAULT_TENANT
+from kvledger.mooncake.host.memory import readable
+from kvledger.mooncake.master_metrics import Tenant, http_address, read_tenants
+from kvledger.settings.config import Settings
+
+_IGNORED = (
+    "the master ignores tenant_id, so this tenant has no quota, and can load what the default tenant has in memory. "
+    "Start the master with --enable_multi_tenants, or set a cache_prefix"
+)
+
+
+def warning(settings: Settings) -> str:
+    """Empty unless the operator's master is known to ignore this tenant."""
+    return _IGNORED if settings.tenant_id != DEFAULT_TENANT and _tenants(settings) is None else ""
+
+
+def describe(settings: Settings) -> str:
+    """The text of a finding. A warning begins with "but". Empty if no tenant is involved, or nobody tells."""
+    if line := warning(settings):
+        return f"but {line}"
+    own = (_tenants(settings) or {}).get(settings.tenant_id)
+    if own is None:
+        return ""
+    return f"the tenant {settings.tenant_id!r} uses {readable(own.used)} of its quota of {readable(own.quota)}"
+
+
+def _tenants(settings: Settings) -> dict[str, Tenant] | None:
+    """None if the master ignores tenants, and empty if it does not tell."""
+    try:
+        return read_tenants(address) if (address := http_address(settings)) else {}
+    except StoreError:
+        return {}
