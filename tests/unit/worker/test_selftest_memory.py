@@ -13,7 +13,7 @@ from kvledger.worker.selftest import _RoundTrip
 
 def test_a_call_that_hangs_keeps_the_owner_of_its_memory_alive():
     returns = threading.Event()
-    trip = _RoundTrip(MagicMock(), MagicMock(), "tcp", deadline=0.0)
+    trip = _RoundTrip(MagicMock(), MagicMock(), "tcp", deadline=0.0, note=MagicMock())
     owner = weakref.ref(trip)
     try:
         with pytest.raises(StoreError, match="no answer in time"):
