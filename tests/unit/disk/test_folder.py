@@ -272,13 +272,18 @@ def test_two_writers_share_the_limit_and_kills_leave_only_whole_files(folder):
                 writer.send_signal(signal.SIGKILL)
             for writer in writers:
                 writer.communicate()
-        assert 0.8 * LIMIT < taken(folder.root) <= 1.05 * LIMIT
+        assert taken(folder.root) <= 1.05 * LIMIT
         for entry in folder.entries():
             assert file_of(folder, entry.key) == int(entry.key.rpartition("@")[2], 16).to_bytes(8) * 32768
         for left in folder.root.glob("*/new/*"):
             os.utime(left, (0, time.time() - module.ABANDONED_S - 5))
         folder.open()
         assert list(folder.root.glob("*/new/*")) == []
+        # What one writer replaces during the other's look counts twice, so only the next look frees that room.
+        first = 10**8 * (turn + 1)
+        for number in range(first, first + LIMIT // 262144):
+            folder.write(f"kvl2@ns@r0@g0@{number:08x}", memoryview(number.to_bytes(8) * 32768), 262144)
+        assert 0.9 * LIMIT < taken(folder.root) <= LIMIT
 
 
 @pytest.mark.parametrize("sign", [-1, 1], ids=["old", "from before a step back"])
