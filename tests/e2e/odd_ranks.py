@@ -39,5 +39,7 @@ class ComputesOtherKv(CPUWorker):
     def load_model(self, **options):
         super().load_model(**options)
         if self.rank == 1:
-            attention = self.model_runner.get_model().model.layers[0].self_attn
-            attention.attn.register_forward_pre_hook(lambda _, qkv: (qkv[0], qkv[1], qkv[2] + 1))
+            # vLLM's backend for Transformers calls `forward` directly, so a hook would not run.
+            attention = self.model_runner.get_model().model.layers[0].self_attn.attn
+            forward = attention.forward
+            attention.forward = lambda query, key, value: forward(query, key, value + 1)

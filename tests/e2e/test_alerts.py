@@ -133,6 +133,17 @@ class Site(contextlib.ExitStack):
             self.ask_twice(**request)
             self.scrape()
 
+    def work_with_saves(self, minutes):
+        """Each page has a save that has ended since the last page. A save that is retried outlasts several requests."""
+        served = self.servers[0]
+        for _ in range(0, minutes, MINUTES_PER_PAGE):
+            before = served.total(metrics.JOBS.full_name, kind="store")
+            self.ask_until(lambda before=before: served.total(metrics.JOBS.full_name, kind="store") > before)
+            self.scrape()
+
+    def ask_until(self, condition):
+        wait_until(lambda: self.ask_twice() or condition(), SLOWEST_S, pause_s=0.2)
+
     def state(self, served=None):
         """The present series of the gauge, as (state, cause)."""
         series = (served or self.servers[0]).scrape().get(metrics.STATE.full_name, {})
@@ -140,12 +151,7 @@ class Site(contextlib.ExitStack):
 
     def work_until(self, cause):
         """The empty cause is the state `ok`."""
-
-        def has_come():
-            self.ask_twice()
-            return cause in {one for _, one in self.state()}
-
-        wait_until(has_come, SLOWEST_S, pause_s=0.2)
+        self.ask_until(lambda: cause in {one for _, one in self.state()})
 
     def watch(self):
         shown = kvledger("watch", self.servers[0].url, "--times=1", "--every-s=0.1", COLUMNS="250")
@@ -244,7 +250,7 @@ def the_master_dies(site):
     cluster.kill_master()
     wait_until(lambda: "whole store: memory used - " in site.watch(), SLOWEST_S, pause_s=0.2)
     site.work_until("store_unavailable")
-    site.work(24)
+    site.work_with_saves(24)
     cluster.start_master()
     site.work_until("")
 
@@ -264,7 +270,7 @@ def the_master_is_down_at_the_start(site):
 def no_storage_node_has_joined(site):
     site.serve(on=site.cluster(owners=0))
     assert site.last_start_line().startswith("kvledger: the cache is limited: the store had no room")
-    site.work(24)
+    site.work_with_saves(24)
 
 
 @fires("QuotaExceeded", causes=["saves_refused"])
@@ -273,7 +279,7 @@ def the_quota_has_no_room(site):
     policy.write_text(yaml.safe_dump({"version": 1, "tenants": [{"name": "team", "quota": "8KB"}]}))
     cluster = site.cluster("--enable_multi_tenants=true", f"--tenant_quota_connector_uri={policy}")
     site.serve(on=cluster, tenant_id="team")
-    site.work(24)
+    site.work_with_saves(24)
 
 
 @fires("StoreLostCapacity")
@@ -305,7 +311,7 @@ def prompts_are_larger_than_the_store(site):
 @fires("SavesFail", causes=["saves_fail"])
 def puts_fail(site):
     site.serve(on=site.cluster(), planted="puts_fail")
-    site.work(20)
+    site.work_with_saves(20)
 
 
 @fires("LoadsFail")
@@ -325,9 +331,7 @@ def puts_hang(site):
 @fires("LaneDown", beside=["SavesFail"], causes=["thread_down"])
 def threads_die(site):
     served = site.serve(on=site.cluster(), planted="threads_die")
-    wait_until(
-        lambda: site.ask_twice() or served.total(metrics.FAULTS.full_name, fault="no more store jobs"), SLOWEST_S
-    )
+    site.ask_until(lambda: served.total(metrics.FAULTS.full_name, fault="no more store jobs"))
     site.work(4)
 
 
@@ -360,11 +364,7 @@ def the_volume_goes_away(site):
 def the_disk_is_slow(site):
     served = site.serve(planted="slow_disk", disk_dir=str(site.folder / "disk"))
     for count in range(1, 7):
-        wait_until(
-            lambda count=count: site.ask_twice() or served.total(metrics.FAULTS.full_name, fault="disk slow") >= count,
-            SLOWEST_S,
-            pause_s=0.5,
-        )
+        site.ask_until(lambda count=count: served.total(metrics.FAULTS.full_name, fault="disk slow") >= count)
         site.scrape()
 
 

@@ -81,6 +81,7 @@ def test_a_scrape_shows_what_was_saved_and_loaded(served: Served):
     counted -= {one.full_name for one in (*unused, metrics.SUPERSEDED)}  # the model has no states
     counted -= {metrics.DISK_EVICTED_AGE.full_name, metrics.DISK_WRITES.full_name}  # the engine has no folder
     counted -= {metrics.WRITE_BACK.full_name, metrics.LEASE_CALLS.full_name}  # write-through, no kept prefix
+    counted -= {metrics.OTHER_CONNECTOR_TOKENS.full_name}  # there is no other connector
     later = {metrics.COMPUTE_SAVED.full_name, metrics.STORE_EVICTS.full_name}  # these need several measurements
     assert counted - later - scraped.keys() == {metrics.FAULTS.full_name}, (
         "nothing went wrong, and all the rest is there"
