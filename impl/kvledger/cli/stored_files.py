@@ -165,6 +165,8 @@ class Files:
                 if isinstance(tier, Folder):
                     removed += migration.remove_old_objects(tier.root, prefixes, self._tenant_id)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
+                if isinstance(tier, Folder):
+                    tier.unlist_absent_files()
         return removed
 
     def staying(self, namespace: str) -> dict[str, set[str]]:

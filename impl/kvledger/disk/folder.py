@@ -367,10 +367,15 @@ class Folder(Tier):
             if paths:
                 self._limit.correct([subfolder])
             removed += len(paths)
-        # A later file with a removed name is the default tenant's alone.
-        if removed and (listed := earlier.read(self._top)):
-            self._publish_earlier(listed & self._tenantless_files())
         return removed
+
+    def unlist_absent_files(self) -> None:
+        """Take cleared and evicted files off the list of `earlier.py`. Call this within `clearing`.
+
+        A later file with such a name is then the default tenant's alone.
+        """
+        if listed := earlier.read(self._top):
+            self._publish_earlier(listed & self._tenantless_files())
 
     @contextmanager
     def clearing(self) -> Iterator[bool]:

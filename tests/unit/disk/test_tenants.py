@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from kvledger.cli.stored_files import Files
 from kvledger.disk.folder import Folder
 from kvledger.disk.tenants import as_seen_by
 from kvledger.keys import KeySpace, record_seed_key, tenant_tag
@@ -49,10 +50,15 @@ def test_a_tenant_neither_marks_nor_removes_a_file_of_the_default_tenant(default
     assert os.stat(default.path(NEW)).st_mtime_ns == before.st_mtime_ns
 
 
-def test_a_cleared_name_is_no_longer_shared(default, named):
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_a_cleared_name_is_no_longer_shared(default, named, is_evicted):
     write(default, NEW)
     assert named.has_each([OLD]) == [True]
-    default.clear("kvl")
+    if is_evicted:
+        assert [default.remove(OLD), default.remove(NEW)] == [True, True]
+    files = Files([default.root])
+    with files.clearing():
+        files.remove("p@n")
     write(default, OLD)
     assert named.has_each([OLD]) == [False]
 
