@@ -30,7 +30,9 @@ def _small_cpu_cache():
 
 
 def _simple_cpu():
-    return importlib.import_module("vllm_connectors").simple_cpu
+    from kvledger_conformance.connectors.simple_cpu import simple_cpu
+
+    return simple_cpu
 
 
 def scheduler_class():
@@ -38,10 +40,12 @@ def scheduler_class():
 
 
 def driven(target, **shape):
+    """A driver that passes over broken properties, so that the symptom decides and not the suite."""
     from kvledger_conformance.engine.compat import Shape
+    from kvledger_conformance.properties import PROPERTIES
     from kvledger_conformance.suite.driver import driving
 
-    return driving(target, Shape(**shape))
+    return driving(target, Shape(**shape), past=frozenset(PROPERTIES))
 
 
 def raised_in(error):
@@ -50,10 +54,7 @@ def raised_in(error):
 
 def loads_wrong_kv(driver, blocks):
     """Whether a prompt has wrong KV in its blocks when it comes again after the local cache has forgotten it."""
-    from kvledger_conformance.properties import PROPERTIES
-
     engine = driver.engine
-    engine.past = frozenset(PROPERTIES)  # the bytes decide, and not the suite
     driver.do_forget()
     driver.do_add("again", blocks, tail=1, tokens=2)
     driver.do_until_running()
