@@ -12,17 +12,25 @@ import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from kvledger_conformance import screen
+from kvledger_conformance.connectors import SHIPPED
+from kvledger_conformance.suite.result import Result
 from kvledger_conformance.usage import UsageError
+
+if TYPE_CHECKING:  # this module imports vLLM, which a wrong call or a help text does not need
+    from kvledger_conformance.suite.scenarios import Scenario
 
 EXIT_HOLDS, EXIT_BROKEN, EXIT_USAGE = 0, 1, 2
 PROFILES = ("dev", "ci", "nightly")
 
 HELP = """\
 examples:
+  kvledger-conformance --target naive --machines none
   kvledger-conformance --target my_package.connector:MyConnector --extra '{"master_address": "{address}"}'
-  kvledger-conformance run --target vllm --vllm 0.28.0
+  kvledger-conformance --target simple-cpu --scenario preempt --junit result.xml
+  kvledger-conformance --target vllm --vllm 0.28.0
   kvledger-conformance replay finding.json
   kvledger-conformance matrix one.json other.json
 """
@@ -53,6 +61,7 @@ def parser(
     )
     guarantees.add_argument("files", nargs="+", type=Path, metavar="FILE", help="results that --json wrote")
     add_command(commands, "properties", _properties, "what is checked, a sentence each")
+    add_command(commands, "scenarios", _scenarios, "the id, the property and the name of each scenario")
     more(commands)
     return out
 
@@ -68,7 +77,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
         "--target",
         default="kvledger",
-        help="kvledger, vllm (in-tree), offloading-connector, or MODULE:NAME of a class or a target",
+        help="MODULE:NAME of your connector's class or target; or kvledger, vllm (its MooncakeStoreConnector), "
+        f"offloading-connector, {', '.join(SHIPPED)}",
     )
     run.add_argument(
         "--extra",
@@ -81,15 +91,26 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--with", dest="requirements", action="append", default=[], metavar="REQUIREMENT",
         help="with --vllm: what pip shall install there besides, without its dependencies (your connector's own)",
     )  # fmt: skip
-    run.add_argument("--profile", default="dev", choices=PROFILES)
+    run.add_argument(
+        "--scenario", action="append", metavar="ID",
+        help="only this scenario, or this group of them, such as preempt; repeat it or use commas for more",
+    )  # fmt: skip
+    run.add_argument(
+        "--known", type=Path, metavar="FILE",
+        help="known failures, which do not fail the run: a scenario's id or a property on each line",
+    )  # fmt: skip
+    run.add_argument("--profile", default="dev", choices=PROFILES, help="how long the machines search")
     run.add_argument("--seconds", type=float, help="bound for all machines together")
-    run.add_argument("--machines", help="comma-separated, or none; default: all")
+    run.add_argument("--machines", help="comma-separated, or none; default: all, and none with --scenario")
     run.add_argument(
         "--damage", metavar="KINDS",
         help="what the store does to objects, comma-separated: swap, stale, foreign-end, foreign-start, flip; "
         "or all, or none; default: none for MODULE:CLASS, all for kvledger and vllm, the first three for kvledger-direct",
     )  # fmt: skip
-    run.add_argument("--reuse-ids", default="at once", choices=["at once", "later", "never"])
+    run.add_argument(
+        "--reuse-ids", default="at once", choices=["at once", "later", "never"],
+        help="when the id of a finished request may come back; vLLM's server makes unique ids by default",
+    )  # fmt: skip
     run.add_argument(
         "--depth", type=int, default=1, choices=[1, 2], help="steps in flight (2: asynchronous scheduling)"
     )
@@ -99,6 +120,9 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--no-shrink", action="store_true", help="do not shorten findings: faster, but longer stories")
     add_outputs(run)
     run.add_argument("--scripts", type=Path, help="write a replay script per finding into this folder")
+    run.add_argument("--junit", type=Path, metavar="FILE", help="write the result there as JUnit XML")
+    run.add_argument("--log", type=Path, metavar="FILE", help="for the connector's output; default: a temporary file")
+    run.add_argument("-v", "--verbose", action="store_true", help="print a line for each scenario, and whole stories")
 
 
 def add_outputs(command: argparse.ArgumentParser) -> None:
@@ -129,7 +153,7 @@ def main(argv: list[str], known: argparse.ArgumentParser | None = None) -> int:
 
 def _check_files(arguments: argparse.Namespace) -> None:
     """What is written at the end of a long run must be writable at its start."""
-    for path in (getattr(arguments, "json", None), getattr(arguments, "markdown", None)):
+    for path in (getattr(arguments, option, None) for option in ("json", "markdown", "junit", "log")):
         if path is not None and (path.is_dir() or not path.resolve().parent.is_dir()):
             raise UsageError(f"{path} cannot be written", "its folder must exist, and it must not be a folder")
     for path in getattr(arguments, "files", ()):
@@ -163,57 +187,96 @@ def _properties(_arguments: argparse.Namespace) -> int:
     return EXIT_HOLDS
 
 
+def _scenarios(_arguments: argparse.Namespace) -> int:
+    from kvledger_conformance.suite import loading
+
+    loading.check_vllm()
+    from kvledger_conformance.suite.scenarios import SCENARIOS
+
+    for one in sorted(SCENARIOS, key=lambda one: one.id):
+        print(f"{one.id:34} {one.breaks:26} {one.name}")
+    return EXIT_HOLDS
+
+
 def _run(arguments: argparse.Namespace) -> int:
+    os.environ.setdefault("VLLM_LOGGING_LEVEL", "INFO")
+    verbose = arguments.verbose or bool(arguments.scenario)
+    with screen.opened(arguments.log, verbose=verbose) as terminal:
+        result, known = _checked(arguments, terminal)
+        _write_files(result, arguments)
+        from kvledger_conformance.suite import summary
+
+        for line in summary.stories(result):
+            terminal.detail(line)
+        terminal.show("\n".join(summary.lines(result, known, with_stories=not verbose)))
+    is_broken = not all(finding.known and finding.found_by != "control" for finding in result.findings)
+    return EXIT_USAGE if not is_broken and (result.errors or result.control != "holds") else status(not is_broken)
+
+
+def _checked(arguments: argparse.Namespace, terminal: screen.Screen) -> tuple[Result, frozenset[str]]:
+    """The result of the run that the options ask for, and the known failures."""
     from kvledger_conformance.suite import loading
 
     target = loading.target_for(arguments.target, arguments.extra)
-    from kvledger_conformance.properties import PROPERTIES
-    from kvledger_conformance.suite import damage, machines, report, runner
+    from kvledger_conformance.engine.compat import VLLM_VERSION
+    from kvledger_conformance.suite import damage, known, machines, runner
 
-    chosen = _chosen("machine", arguments.machines, tuple(machines.MACHINES))
+    failures = known.read(arguments.known) if arguments.known else frozenset()
+    scenarios = _chosen_scenarios(arguments.scenario) if arguments.scenario else None
+    wanted = "none" if scenarios and arguments.machines is None else arguments.machines
+    chosen = _chosen("machine", wanted, tuple(machines.MACHINES))
     if arguments.damage is not None:
         target = dataclasses.replace(target, damages=_chosen("damage", arguments.damage, tuple(damage.DAMAGES)))
+    for note in loading.notes_on(VLLM_VERSION):
+        terminal.show(note)
     result = runner.run(
         target,
         arguments.profile,
-        say=lambda line: print(line, flush=True),
+        say=terminal.detail,
         chosen=chosen,
         reuse_ids=arguments.reuse_ids,
         seconds=arguments.seconds,
         depth=arguments.depth,
         windows=arguments.windows,
         shrink=not arguments.no_shrink,
+        scenarios=scenarios,
+        known=failures,
+        progress=terminal.progress,
     )
     result.command = _command(arguments, result.vllm)
+    return result, failures
+
+
+def _chosen_scenarios(options: list[str]) -> list["Scenario"]:
+    from kvledger_conformance.suite import known
+    from kvledger_conformance.suite.scenarios import SCENARIOS
+
+    def names_of(one: "Scenario") -> set[str]:
+        return {one.id, one.id.partition("/")[0]}
+
+    wanted = {name.strip() for option in options for name in option.split(",")}
+    valid = {name for one in SCENARIOS for name in names_of(one)}
+    for name in sorted(wanted - valid):
+        raise UsageError(f"--scenario {name!r} is no id of a scenario, and no group", known.hint_for(name, valid))
+    return [one for one in SCENARIOS if names_of(one) & wanted]
+
+
+def _write_files(result: Result, arguments: argparse.Namespace) -> None:
+    from kvledger_conformance.suite import junit, report
+
     if arguments.json:
         report.write_json(result, arguments.json)
     if arguments.markdown:
         arguments.markdown.write_text(report.markdown(result))
+    if arguments.junit:
+        junit.write(result, arguments.junit)
     if arguments.scripts:
         arguments.scripts.mkdir(parents=True, exist_ok=True)
         for number, finding in enumerate(result.findings, 1):
             facts = {"target": arguments.target, "extra": arguments.extra}
-            facts |= {
-                "shape": finding.shape,
-                "past": finding.past,
-                "script": finding.script,
-                "timeline": finding.timeline,
-            }
+            facts |= {name: getattr(finding, name) for name in ("shape", "past", "script", "timeline")}
             path = arguments.scripts / f"{number:02}-{finding.property}.json"
             path.write_text(json.dumps(facts, indent=1) + "\n")
-    best = report.shortest(result.findings)
-    for name, finding in best.items():
-        print(f"\n--- {name}: {finding.found_by} {finding.source}\n{finding.story}")
-    if "wrong-objects-refused" in best:
-        print(
-            "\nwrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
-        )
-    print("", *report.verdict_lines(result), sep="\n")
-    if result.control != "holds":
-        print(f"Control: {result.control}. VLLM_LOGGING_LEVEL=INFO shows the connector's log.")
-    broken, unknown = ", ".join(sorted(best)) or "none", len(result.not_checked)
-    print(f"\n{target.version()}: {len(best)} of {len(PROPERTIES)} properties broken: {broken}; {unknown} not checked")
-    return EXIT_USAGE if not best and (result.errors or result.control != "holds") else status(not best)
 
 
 def _command(arguments: argparse.Namespace, release: str) -> str:
@@ -224,6 +287,8 @@ def _command(arguments: argparse.Namespace, release: str) -> str:
         value = getattr(arguments, name)
         if value != getattr(defaults, name):
             words += ["--" + name.replace("_", "-"), *([] if value is True else [str(value)])]
+    if arguments.scenario:
+        words += ["--scenario", ",".join(arguments.scenario)]
     return shlex.join(words)
 
 
@@ -242,7 +307,7 @@ def _replay(arguments: argparse.Namespace) -> int:
     target = loading.target_for(stored["target"], arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
     from kvledger_conformance.properties import Impossible, SuiteError
-    from kvledger_conformance.suite import damage, driver
+    from kvledger_conformance.suite import damage, driver, verdicts
 
     target = dataclasses.replace(target, damages=tuple(damage.DAMAGES))  # the script says which damage happens
     try:
@@ -255,6 +320,8 @@ def _replay(arguments: argparse.Namespace) -> int:
     except SuiteError as error:
         raise UsageError(f"the suite failed: {error}", "this is no finding about the connector") from error
     print("the script breaks nothing" if violation is None else violation.story)
+    if violation is not None and target.excuses(violation):
+        print(f"This is {verdicts.vllms_fault(violation)}.")
     return status(violation is None)
 
 

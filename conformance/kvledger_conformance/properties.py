@@ -4,7 +4,7 @@ from typing import Any
 
 PROPERTIES: dict[str, str] = {
     "blocks-held-during-dma": "No block that a transfer in flight reads or writes is free or has been given to anyone "
-    "else.",
+    "else. A copy out of a block into host memory must end before the block's next owner writes.",
     "no-write-under-dma": "Memory that a transfer reads or writes, KV blocks or others, is written by nobody else meanwhile: "
     "no forward, no copy, no other transfer.",
     "stored-bytes-right": "The bytes stored under a key are the KV of exactly the tokens that the key stands for.",
@@ -24,7 +24,7 @@ PROPERTIES: dict[str, str] = {
     "no-call-after-close": "The store's handle is not used after it was closed.",
     "wrong-objects-refused": "If the store swaps or tears an object, or flips a bit in it, no request computes on that "
     "object. This needs a checksum, so your own connector is held to it only with `--damage`.",
-    "refines-the-model": "kvledger only: its own state satisfies what the model proves (see `refinement`).",
+    "refines-the-model": "kvledger only: its own state satisfies what its TLA+ model proves.",
 }
 CONTRACT = tuple(name for name in PROPERTIES if name != "refines-the-model")
 """The properties of the contract level, which every connector is held to."""
@@ -52,16 +52,17 @@ WRONG_KV = frozenset(
 
 class Violation(AssertionError):
     """A property was broken. `story` tells how, `timeline` shows it (see `suite/timeline.py`); `script` replays it on an engine of
-    this `shape` (see `Driver.do`)."""
+    this `shape` (see `Driver.do`). If the cause lies in vLLM, `vllm_bug` names it."""
 
     shape: Any
 
-    def __init__(self, name: str, what: str) -> None:
+    def __init__(self, name: str, what: str, vllm_bug: str = "") -> None:
         if name not in PROPERTIES:
             raise KeyError(f"unknown property {name!r}")
         super().__init__(f"{name}: {what}")
         self.name = name
         self.what = what
+        self.vllm_bug = vllm_bug
         self.script: list[dict[str, Any]] = []
         self.story = ""
         self.timeline: dict[str, Any] = {}

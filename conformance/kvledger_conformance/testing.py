@@ -13,6 +13,7 @@ from typing import Any
 
 from kvledger_conformance.properties import require
 from kvledger_conformance.suite import verdicts
+from kvledger_conformance.suite.known import names as known_names
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
 from kvledger_conformance.suite.setup import Setup
 from kvledger_conformance.suite.targets import Target
@@ -39,15 +40,15 @@ def scenario_tests(
 ) -> Callable[[Scenario], None]:
     """A pytest function with one test for each scenario. A scenario that checks nothing is skipped, with the reason.
 
-    `known` names scenarios or properties that the connector is known to break: their findings are expected failures.
-    All tests fail if the control brings no hit back.
+    `known` names scenarios (by id or by name) or properties that the connector is known to break: their findings are
+    expected failures. All tests fail if the control brings no hit back.
 
     Raises:
         ValueError: a name in `known` is neither.
     """
     import pytest
 
-    if unknown := set(known) - {name for one in SCENARIOS for name in (one.name, one.breaks)}:
+    if unknown := set(known) - known_names():
         raise ValueError(f"known has {sorted(unknown)}; name scenarios or properties as the suite prints them")
     control = functools.cache(lambda: verdicts.control(of))
 
@@ -55,7 +56,7 @@ def scenario_tests(
         if not control().verdict.holds:
             pytest.fail(f"the control (store, forget, load) failed: {_told(control().verdict)}", pytrace=False)
         verdict = verdicts.judge(control().target, scenario, depth=depth, reuse_ids=reuse_ids)
-        if verdict.violation is not None and {scenario.name, verdict.violation.name} & set(known):
+        if verdict.violation is not None and {scenario.id, scenario.name, verdict.violation.name} & set(known):
             pytest.xfail(str(verdict))
         if verdict.violation is not None or verdict.is_error:
             pytest.fail(_told(verdict), pytrace=False)

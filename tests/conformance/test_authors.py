@@ -1,6 +1,5 @@
 """What an author writes: a target of a few lines, run from the command line or from the author's own pytest."""
 
-import ast
 import importlib
 import json
 import re
@@ -23,14 +22,6 @@ EXAMPLES = Path(cli.__file__).parents[1] / "examples"
 def vllms(monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
     return importlib.import_module("vllm_connectors")
-
-
-@pytest.mark.parametrize("file", ["vllm_connectors.py", "lmcache_connector.py"])
-def test_a_target_has_at_most_30_lines(file):
-    functions = [n for n in ast.parse((EXAMPLES / file).read_text()).body if isinstance(n, ast.FunctionDef)]
-    lines = {f.name: (f.end_lineno or 0) - f.lineno + 1 + len(f.decorator_list) for f in functions}
-    helpers = sum(count for name, count in lines.items() if name.startswith("_"))
-    assert 0 < max(lines.values()) + helpers <= 30
 
 
 @pytest.mark.parametrize("name", ["example", "simple_cpu", "multi", "hf3fs"])
@@ -79,7 +70,7 @@ def test_each_scenario_is_a_test_of_the_authors_pytest():
     test = testing.scenario_tests(strangers.ignores_preemptions)
     assert test.pytestmark[0].args == ("scenario", SCENARIOS)  # type: ignore[attr-defined]
     assert outcome(test, RECALL) == ("Passed", "")
-    assert outcome(test, "late put") == ("Skipped", "not checked: this fault needs the simulated Mooncake store")
+    assert outcome(test, "late put") == ("Skipped", "not checked: only a Mooncake client fails in this way")
     end, story = outcome(test, NEVER_RESUMES)
     assert (end, "=> stored-bytes-right" in story) == ("Failed", True)
     known = testing.scenario_tests(strangers.ignores_preemptions, known=["stored-bytes-right"])

@@ -13,6 +13,7 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.support.limits import HANG_S
 
 TWO = compat.Shape(depth=2)
+STOPPED = ("async/producer-stopped", "async/producer-aborted", "async/stopped")
 
 
 class TestStream:
@@ -70,7 +71,7 @@ def test_request_that_stops_leaves_a_step_in_flight():
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # how its threads are ended
-@pytest.mark.parametrize("scenario", [s for s in SCENARIOS if s.source.startswith("W-03")], ids=lambda s: s.name)
+@pytest.mark.parametrize("scenario", [s for s in SCENARIOS if s.id in STOPPED], ids=lambda s: s.name)
 def test_vllms_own_connector_as_a_producer_loads_into_a_block_that_is_still_written(scenario):
     """W-03, on the installed release; with role kv_both core defers the block, and nothing happens."""
     violation = replay(targets.find("vllm"), scenario.shape, scenario.script)

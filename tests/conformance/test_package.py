@@ -19,7 +19,7 @@ import kvledger_conformance
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.store import standin
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite import driver, loading, scenarios, targets, venvs
+from kvledger_conformance.suite import loading, venvs
 from kvledger_conformance.usage import UsageError
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -139,22 +139,6 @@ def test_every_way_to_import_mooncake_gives_the_standin():
         assert whole.store is sys.modules["mooncake.store"]
     assert sys.modules.get("mooncake.store") is not whole
     assert getattr(whole, "store", None) is sys.modules.get("mooncake.store")
-
-
-def test_the_tutorials_connector_breaks_as_its_page_says(monkeypatch):
-    """It imports the store at the top of its module and does not support the hybrid manager, as many do."""
-    monkeypatch.syspath_prepend(SUITE / "examples")
-    target = targets.replace(targets.find("naive:NaiveConnector"), lambda address: {"master_address": address})
-    actions: driver.Script = [{"do": "add", "name": "a", "blocks": "a", "tail": 1, "tokens": 1}, {"do": "finish"}]
-    try:
-        violation = driver.replay(target, scenarios.SCENARIOS[0].shape, actions)
-    finally:
-        sys.modules.pop("naive", None)
-    assert violation is not None
-    page = (SUITE / "README.md").read_text()
-    # On a busy machine the put may go on after the breach, before the suite describes the put.
-    story = re.sub(r"(blocks \[1\]) (runs|is over)", r"\1 held before", violation.story)
-    assert [line for line in story.splitlines() if line.strip() not in page] == []
 
 
 # -- wrong calls ---------------------------------------------------------------

@@ -155,4 +155,4 @@ def test_a_copy_touches_only_its_own_blocks(copy):
         first = driver.engine.ranks[0].tensors["layer0"]
         whole = first.as_strided((2, *first.shape), (first.numel(), *first.stride()))
         thread.submit(COPIES[copy], whole).result(HANG_S)
-        assert [transfer.notes["reads"] for transfer in driver.world.transfers] == [{3, 5}]
+        assert [set(transfer.blocks) for transfer in driver.world.transfers] == [{3, 5}]

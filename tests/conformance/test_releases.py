@@ -79,7 +79,7 @@ def test_an_offloading_connector_that_does_not_wait_for_its_copies_is_found(monk
     monkeypatch.setattr(Copier, "wait", lambda _self, _jobs: None)
     violation = replay(targets.OFFLOADING, shape, script)
     assert violation is not None
-    assert violation.name == "load-errors-complete"
+    assert violation.name == "blocks-held-during-dma"
 
 
 def test_another_connector_meets_damage_only_on_request(monkeypatch, capsys):

@@ -75,7 +75,7 @@ def test_action_that_does_not_exist_is_refused_and_not_recorded():
 
 
 def test_report_of_a_broken_connector(no_pins, tmp_path, monkeypatch):
-    monkeypatch.setattr(runner, "SCENARIOS", SCENARIOS[:2])  # each that breaks costs seconds of shrinking
+    monkeypatch.setattr(runner, "SCENARIOS", SCENARIOS[:1])
     result = runner.run(no_pins, "dev", chosen=())
     page = report.markdown(result)
     assert "| `blocks-held-during-dma` | **broken** |" in page

@@ -14,7 +14,7 @@ import zmq
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
-from kvledger_conformance.engine.engine import Engine
+from kvledger_conformance.engine.dma import Dma
 from kvledger_conformance.properties import PROPERTIES
 from kvledger_conformance.suite import driver, loading, runner, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
@@ -70,16 +70,16 @@ def test_nothing_holds_for_a_connector_that_brings_no_hit(run, tmp_path, capsys,
 
 
 def test_a_property_holds_only_by_a_scenario_of_its_own_that_took_effect(run):
-    idle = "a load is told while its blocks"  # this connector copies in its hook, where no delay reaches
+    idle = "a copy into blocks takes longer"  # this connector copies in its hook, where no delay reaches
     status, text, result = run(f"{strangers.__name__}:Blocking", only=(RECALL, idle))
     assert status == cli.EXIT_HOLDS
     assert [name for name, verdict in result["verdicts"].items() if verdict == "holds"] == ["store-is-used"]
     assert [name for name, value in result["properties"].items() if value] == ["store-is-used"]
     assert [one["name"] for one in result["scenarios"]] == [RECALL]
-    why = result["why_not_checked"]["load-errors-complete"]
+    why = result["why_not_checked"]["no-write-under-dma"]
     assert why == result["scenarios_not_checked"][0]["why"]
     assert "no transfer or copy arrived" in why
-    assert f"load-errors-complete        not checked  {why}" in text
+    assert f"no-write-under-dma          not checked  {why}" in text
 
 
 @pytest.mark.parametrize(
@@ -90,8 +90,8 @@ def test_a_property_holds_only_by_a_scenario_of_its_own_that_took_effect(run):
         ("new weights", "no reset_cache"),
         ("silent store", "a hook waits for the store"),
         ("the forward raises", "cannot read its objects back"),
-        ("the engine shuts down", "closed no Mooncake client"),
-        (LATE_FORWARD, "records no CUDA event"),
+        ("the engine shuts down", "closed no client"),
+        ("blocks of a preempted request", "no copy or call that still used a block"),
     ],
 )
 def test_a_scenario_without_effect_says_why(scenario, why):
@@ -108,7 +108,7 @@ def test_a_store_that_outlives_its_engine_gives_no_verdict(run):
 
 @pytest.mark.parametrize("place", ["_check_transfer", "_check_alone"], ids=["main thread", "connector's thread"])
 def test_an_error_of_the_suite_is_no_finding(run, monkeypatch, place):
-    monkeypatch.setattr(Engine, place, oracle.cell if place == "_check_alone" else oracle.seed)
+    monkeypatch.setattr(Dma, place, oracle.cell if place == "_check_alone" else oracle.seed)
     status, text, result = run("kvledger-direct", only=("blocks of a preempted",))
     assert (status, result["violations"]) == (cli.EXIT_USAGE, [])
     assert "an error of the suite: TypeError" in result["errors"][0]

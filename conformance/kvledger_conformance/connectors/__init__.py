@@ -12,6 +12,7 @@ SHIPPED: dict[str, str] = {
     "hf3fs": f"{__name__}.hf3fs:hf3fs",
     "lmcache": f"{__name__}.lmcache:in_memory",
     "multi": f"{__name__}.multi:multi",
+    "naive": f"{__name__}.naive:naive",
     "simple-cpu": f"{__name__}.simple_cpu:simple_cpu",
 }
 """For each name that `--target` takes, where its `Target` is: MODULE:ATTRIBUTE."""

@@ -25,13 +25,15 @@ def build_engine(
     try:
         for index in range(shape.ranks):
             world.building = f"rank{index}"
-            with compat.as_rank(index, shape), compat.cpu_worker():
+            with compat.as_rank(index, shape), compat.cpu_worker(), world.acting_as(world.building):
                 own, cache = config(rank=index), compat.make_cache_config(shape, index)
                 connector = connector_class(own, KVConnectorRole.WORKER, cache)
                 ranks.append(Rank.build(index, connector, own, shape, world))
+                world.streams[world.building] = ranks[-1].stream
         world.building = "lookup"
         with compat.as_rank(0, shape):
             scheduler = compat.make_scheduler(shape, config())
+        _shake_hands(scheduler.connector, ranks, shape, world)
     except BaseException:
         for rank in ranks:
             rank.connector.shutdown()
@@ -43,3 +45,17 @@ def build_engine(
 
         engine.core = AsyncCore(scheduler.vllm_config, scheduler, Workers(engine.launch))
     return engine
+
+
+def _shake_hands(connector: Any, ranks: list[Rank], shape: compat.Shape, world: World) -> None:
+    """As vLLM does before the first step, give the scheduler's connector what each rank has to say of itself."""
+    said: dict[tuple[int, int], Any] = {}
+    for rank in ranks:
+        with compat.as_rank(rank.index, shape), world.acting_as(f"rank{rank.index}"):
+            metadata = rank.connector.get_handshake_metadata()
+        stage, place = shape.place_of(rank.index)
+        if shape.context_ranks > 1:  # only then do the ranks that divide a prompt hold different KV
+            place += rank.index % shape.prefill_ranks * shape.tp
+        if metadata is not None:
+            said.setdefault((stage, place), metadata)
+    connector.set_xfer_handshake_metadata_pp_aware(said)

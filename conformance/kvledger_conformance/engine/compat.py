@@ -133,6 +133,9 @@ class Shape:
     """Tokens that have a hash, where blocks are longer (`--prefix-match-unit`); 0: a block."""
     policy: str = "fcfs"
     """`--scheduling-policy`: or "priority"."""
+    letter_tokens: int = 0
+    """Tokens that a letter of a script's prompt stands for; 0: a block. See `stretched`, also for the next field."""
+    tail_padding: int = 0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(self.layers))  # a finding's file has lists
@@ -143,6 +146,34 @@ class Shape:
                 f"window_heads={self.window_heads} gives a rank another number of heads than heads={self.heads} does, "
                 "but the suite's layers are all of one size; use at least as many ranks as heads"
             )
+
+    def stretched(self, block_size: int, blocks: int) -> "Shape":
+        """This shape for a connector that needs blocks of this size, and so many of them for each letter of a prompt.
+
+        The tail of a prompt is padded, so that a request fills its last block after as many tokens as before.
+        """
+        letter = max(block_size * blocks, -(-self.block_size // block_size) * block_size)
+        if self.letter_tokens or (block_size, letter) == (self.block_size, self.block_size):
+            return self
+
+        def scaled(tokens: int) -> int:
+            return -(-tokens * letter // self.block_size)
+
+        return dataclasses.replace(
+            self,
+            block_size=block_size,
+            num_blocks=1 + (self.num_blocks - 1) * letter // block_size,  # block 0 is never given out
+            max_model_len=scaled(self.max_model_len),
+            max_num_batched_tokens=scaled(self.max_num_batched_tokens),
+            windows=tuple(window and scaled(window) for window in self.windows),
+            letter_tokens=letter,
+            tail_padding=letter - self.block_size,
+        )
+
+    @property
+    def letter(self) -> int:
+        """Tokens of one letter of a script's prompt."""
+        return self.letter_tokens or self.block_size
 
     @property
     def tp(self) -> int:
@@ -228,6 +259,7 @@ class Shape:
 def _model_file(shape: Shape) -> dict[str, Any]:
     """The model's `config.json`."""
     model: dict[str, Any] = dict(TINY_MODEL)
+    model["max_position_embeddings"] = max(model["max_position_embeddings"], shape.max_model_len)
     if shape.heads >= MANY_HEADS and not shape.window_heads:  # as in earlier releases, whose stored objects must hit
         model["num_attention_heads"] = model["num_key_value_heads"] = shape.heads
     elif shape.heads:  # nothing here depends on the ranks, so that engines of several sizes serve one model

@@ -7,9 +7,10 @@ A copy in a hook is work on the compute stream: it runs behind the forwards that
 
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -26,14 +27,16 @@ SUBSCRIPTED = ("index", "index_put_", "_index_put_impl_")
 GATHERED = ("gather", "scatter_")
 OWN_THREADS = "conformance-"
 """How the names of the suite's own threads begin."""
+_worlds: list[World] = []
+"""Of the engines that exist now. A thread may outlive its engine, and copy for the next one."""
 
 
 class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow torch
     """Looks at every torch operation of one thread, and lets the world decide when one on KV memory runs."""
 
-    def __init__(self, world: World, *, in_hook: bool = False) -> None:
+    def __init__(self, *, in_hook: bool = False) -> None:
         super().__init__()
-        self._world, self._in_hook = world, in_hook
+        self._in_hook = in_hook
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
@@ -44,16 +47,17 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
         def run() -> Any:
             return func(*args, **named)
 
-        touched = self._touched(func, args, named)
-        if touched is None:
-            return run()
-        if not self._in_hook:
-            return self._world.copy(*touched, run)
-        if compute := stream.current():
-            compute.run_to(compute.launched)
+        for world in tuple(_worlds):
+            touched = self._touched(world, func, args, named)
+            if touched is not None and not self._in_hook:
+                return world.copy(*touched, run)
+            if touched is not None and (compute := stream.current()):
+                compute.run_to(compute.launched)
         return run()
 
-    def _touched(self, func: Any, args: Sequence[Any], named: Mapping[str, Any]) -> tuple[str, str, Segments] | None:
+    def _touched(
+        self, world: World, func: Any, args: Sequence[Any], named: Mapping[str, Any]
+    ) -> tuple[str, str, Segments] | None:
         """Whose KV memory an operation writes, or else reads, and where."""
         name = func.overloadpacket.__name__
         if func.is_view or name == "set_" or name.startswith("new_") or name.endswith("_like"):
@@ -63,7 +67,7 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
             value = args[place] if place < len(args) else named.get(argument.name)
             writes = argument.alias_info is not None and argument.alias_info.is_write
             for tensor in value if isinstance(value, (list, tuple)) else (value,):
-                client = self._owner(tensor) if isinstance(tensor, torch.Tensor) and tensor.numel() else None
+                client = _owner(world, tensor) if isinstance(tensor, torch.Tensor) and tensor.numel() else None
                 if client is not None:
                     pieces = _segments(tensor, name if place == 0 else "", args)
                     found.setdefault(("copy_in" if writes else "copy_out", client), []).extend(pieces)
@@ -72,9 +76,10 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
         operation, client = min(found)
         return client, operation, found[operation, client]
 
-    def _owner(self, tensor: torch.Tensor) -> str | None:
-        address = tensor.data_ptr()
-        return next((client for begin, size, client in self._world.memory if begin <= address < begin + size), None)
+
+def _owner(world: World, tensor: torch.Tensor) -> str | None:
+    address = tensor.data_ptr()
+    return next((client for begin, size, client in world.memory if begin <= address < begin + size), None)
 
 
 def _segments(tensor: torch.Tensor, operation: str, args: Sequence[Any]) -> Segments:
@@ -102,11 +107,18 @@ def watched(world: World) -> Iterator[None]:
         """The first thing that a new thread does; then it is profiled no more."""
         sys.setprofile(None)
         if not threading.current_thread().name.startswith(OWN_THREADS):
-            Copies(world).__enter__()
+            Copies().__enter__()
+
+    def start(thread: threading.Thread, start: Callable[[threading.Thread], None] = threading.Thread.start) -> None:
+        world.adopt(thread)
+        start(thread)
 
     before = threading.getprofile()
     threading.setprofile(begin)
+    _worlds.append(world)
     try:
-        yield
+        with mock.patch.object(threading.Thread, "start", start):
+            yield
     finally:
+        _worlds[:] = [one for one in _worlds if one is not world]
         threading.setprofile(before)

@@ -4,6 +4,7 @@ The compute stream is the rank's `Stream`. Work on any other stream is done at o
 """
 
 import contextlib
+import functools
 import threading
 from collections.abc import Iterator
 from typing import Any, Self
@@ -12,6 +13,7 @@ from unittest import mock
 import torch
 
 from kvledger_conformance import stream
+from kvledger_conformance.store.world import World
 
 
 class CudaStream:
@@ -65,8 +67,11 @@ def _on_stream(chosen: CudaStream | None) -> contextlib.AbstractContextManager[N
     return stream.on(stream.current() if chosen is None else chosen.compute)
 
 
-def _synchronize(*_device: Any, **_named: Any) -> None:
-    _current_stream().synchronize()
+def _synchronize(world: World, *_device: Any, **_named: Any) -> None:
+    """Wait for the caller's whole device, from any thread and on any stream."""
+    device = CudaStream()
+    device.compute = world.streams.get(world.caller(), stream.current())
+    device.synchronize()
 
 
 def _nothing(*_device: Any) -> None:
@@ -74,10 +79,11 @@ def _nothing(*_device: Any) -> None:
 
 
 @contextlib.contextmanager
-def installed() -> Iterator[None]:
+def installed(world: World | None = None) -> Iterator[None]:
     """Inside the block, all threads get the stand-ins from torch."""
     classes: dict[str, Any] = {"Stream": CudaStream, "Event": stream.Event}
-    functions: dict[str, Any] = {"current_stream": _current_stream, "synchronize": _synchronize}
+    synchronize = functools.partial(_synchronize, world or World())
+    functions: dict[str, Any] = {"current_stream": _current_stream, "synchronize": synchronize}
     with (
         mock.patch.multiple(torch, **classes),
         mock.patch.multiple(torch.cuda, **classes, **functions, stream=_on_stream, set_device=_nothing),

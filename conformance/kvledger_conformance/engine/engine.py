@@ -22,11 +22,13 @@ from vllm.v1.request import Request, RequestStatus
 from kvledger_conformance import stream
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.copies import Copies
+from kvledger_conformance.engine.dma import Dma
 from kvledger_conformance.engine.forward import Flight, Forward, context_of, works_of
 from kvledger_conformance.engine.memory import GARBAGE, Rank
+from kvledger_conformance.engine.vllm_bugs import KEEPS_FAILED_LOAD, VllmBugs
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import WRONG_KV, SuiteError, Violation, require
-from kvledger_conformance.store.transfer import Transfer, read_segments
+from kvledger_conformance.store.transfer import Transfer
 from kvledger_conformance.store.world import World
 
 
@@ -90,6 +92,7 @@ class Engine:
     accepted: list[Request] = field(default_factory=list)
     past: frozenset[str] = frozenset()
     longest_call_s: float = math.inf
+    longest_copy_s: float = math.inf
     """See `Target`."""
     rest: Callable[[], None] = settle
     """Wait until no thread of the connector has anything left to do."""
@@ -135,8 +138,14 @@ class Engine:
     """Hears of each step before the ranks do."""
     loaded_positions: dict[int, range] = field(default_factory=dict)
     """By request object, until the request computes."""
+    loaded_asynchronously: bool = False
+    heard_of_a_failed_load: bool = False
+    shared_a_block: bool = False
+    """Whether a block has had two references at a time."""
 
     def __post_init__(self) -> None:
+        self.dma = Dma(self)
+        self.vllm_bugs = VllmBugs(self.incarnation)
         self.world.on_begin = self._transfer_begins
         self.world.on_commit = self._object_stored
         self.world.on_read = self._blocks_read
@@ -149,8 +158,12 @@ class Engine:
         was_shut, self.is_shut = self.is_shut, True
         for rank in self.ranks:
             rank.stream.shut()
-        for connector in () if was_shut else (*(rank.connector for rank in self.ranks), self.connector):
-            connector.shutdown()
+        if was_shut:
+            return
+        for rank in self.ranks:
+            with self.world.acting_as(f"rank{rank.index}"):
+                rank.connector.shutdown()
+        self.connector.shutdown()
 
     @property
     def connector(self) -> Any:
@@ -165,6 +178,11 @@ class Engine:
     def tables(self) -> dict[str, list[int]]:
         """Blocks of every request that has some, of all cache groups."""
         return {r: [b for table in tables for b in table if b] for r, tables in self.tables_by_group().items()}
+
+    def live_blocks(self) -> set[int]:
+        """Blocks of the requests that have not ended."""
+        requests = self.scheduler.requests
+        return {b for name, table in self.tables().items() if not requests[name].is_finished() for b in table}
 
     def tables_by_group(self) -> dict[str, tuple[list[int], ...]]:
         """Block tables of every request; 0 is the place of a block that core has given back."""
@@ -219,49 +237,30 @@ class Engine:
 
         self.connector.update_state_after_alloc = update_state_after_alloc
 
-    def breach(self, name: str, what: str) -> None:
+    def breach(self, name: str, what: str, vllm_bug: str = "") -> None:
         """A property is broken: raise, unless this run looks past that property for what lies behind it."""
-        if violation := self._violation(name, what):
+        if violation := self._violation(name, what, vllm_bug):
             raise violation
 
-    def _violation(self, name: str, what: str) -> Violation | None:
+    def _violation(self, name: str, what: str, vllm_bug: str = "") -> Violation | None:
         if self.world.damage_was_read and name in WRONG_KV - self.past:
             name, what = "wrong-objects-refused", f"the store returned a damaged object, and {what}"
-        return None if name in self.past else Violation(name, what)
+        return None if name in self.past else Violation(name, what, vllm_bug)
 
     # -- watching transfers (called from the connector's threads) ----------
 
-    def _report(self, name: str, what: str) -> None:
+    def report(self, name: str, what: str) -> None:
         """As `breach`, but raised by the next `check`: not in the connector's thread."""
         if violation := self._violation(name, what):
             self.found.append(violation)
 
     def _transfer_begins(self, transfer: Transfer) -> None:
-        index = self.rank_of(transfer.client)
-        if index is None or index >= len(self.ranks):
-            return
-        blocks = self.ranks[index].blocks_at(transfer.segments)
-        if transfer.operation == "copy_out":  # may be thrown away: what is stored tells whether it was in time
-            transfer.notes["reads"] = blocks
-            return
-        if transfer.operation == "put":
-            transfer.notes["bytes"] = [read_segments(segments) for segments in transfer.segments]
-        self._check_alone(transfer)
-        transfer.notes["blocks"] = {b: self.incarnation.get(b, 0) for b in blocks}
         transfer.notes["weights"], transfer.notes["begun"] = self.weights, self.clock.now
-        for b in blocks:
-            if self.pool.blocks[b].ref_cnt == 0:
-                self._report("blocks-held-during-dma", f"{transfer} begins on block {b}, which is free")
+        self.dma.begins(transfer)
 
-    def _check_alone(self, transfer: Transfer) -> None:
-        """No memory belongs to two transfers at a time, unless both read it."""
-        mine = [segment for one in transfer.segments for segment in one]
-        for other in self.world.moving():
-            if other is transfer or other.operation == "copy_out" or transfer.operation == other.operation == "put":
-                continue
-            others = [segment for one in other.segments for segment in one]
-            if any(a < b + size_b and b < a + size_a for a, size_a in mine for b, size_b in others):
-                self._report("no-write-under-dma", f"{transfer} begins on memory that {other} still uses")
+    def is_given_up(self, copy: Transfer) -> bool:
+        """Whether a copy out of blocks has taken so long that its connector no longer keeps the blocks for it."""
+        return bool(self.clock.now >= copy.notes["begun"] + self.longest_copy_s)
 
     def _blocks_read(self, transfer: Transfer) -> None:
         transfer.notes["read"] = True
@@ -303,7 +302,7 @@ class Engine:
         self.odd_objects += wrong or name is None
         if wrong and self.plain_objects:
             tokens = "unknown tokens" if name is None else f"tokens {list(self.names[name])[-self.shape.block_size :]}"
-            self._report("stored-bytes-right", f"{transfer.client} stored other bytes under the key of {tokens}")
+            self.report("stored-bytes-right", f"{transfer.client} stored other bytes under the key of {tokens}")
 
     # -- a step ------------------------------------------------------------
 
@@ -321,6 +320,7 @@ class Engine:
         their result ("gpu") or at once ("none"); hooks, too, run only then, on all ranks ("worker") or one ("rank0").
         """
         self.steps += 1
+        self.dma.step_begins()
         self.let_time_pass(0.0 if self.shape.token_s else 1.0)
         self.preemptions = self.preemptions_now()
         self.pace, self.lag = pace, lag
@@ -388,6 +388,7 @@ class Engine:
             output, metadata, works_of(output, self.scheduler.requests, self.tables_by_group()), fail_forward
         )
         flight.loaded = {id(w.request): self.loaded_positions.pop(id(w.request), range(0)) for w in flight.works}
+        flight.incarnation = dict(self.incarnation)
         self.flights.append(flight)
         self.launched(flight)
         self.world.pause(self.pace != "rush")
@@ -435,6 +436,7 @@ class Engine:
             self.attempts[id(request)] = self.attempts.get(id(request), 0) + 1
             if request.status is RequestStatus.WAITING_FOR_REMOTE_KVS:
                 self.loads[request.request_id] = LoadWatch({r.index for r in self.ranks}, request)
+                self.loaded_asynchronously = True
                 end = request.num_computed_tokens
                 self.loaded_positions[id(request)] = range(end - self.loaded[request.request_id], end)
             parts.append(f"{request.request_id} loads into {self.tables()[request.request_id]}")
@@ -456,7 +458,7 @@ class Engine:
             rank.stream.run_to(rank.stream.launched)
 
         context = context_of(flight.works, rank, self.shape)
-        ordered = Copies(self.world, in_hook=True) if self._forwards_lag else contextlib.nullcontext()
+        ordered = Copies(in_hook=True) if self._forwards_lag else contextlib.nullcontext()
 
         def forward() -> None:
             if self.pace == "rush":
@@ -473,6 +475,7 @@ class Engine:
 
         with (
             compat.as_rank(rank.index, self.shape),
+            self.world.acting_as(f"rank{rank.index}"),
             compat.cpu_worker(rank.stream),
             override_forward_context(context),
             ordered,
@@ -487,7 +490,7 @@ class Engine:
             self._take_results(rank, flight)
 
     def _take_results(self, rank: Rank, flight: Flight) -> None:
-        with compat.as_rank(rank.index, self.shape), stream.on(rank.stream):
+        with compat.as_rank(rank.index, self.shape), self.world.acting_as(f"rank{rank.index}"), stream.on(rank.stream):
             transfers = flight.untaken.pop(rank.index)()
         flight.transfers[rank.index] = transfers
         self._note_load_reports(rank, transfers)
@@ -534,6 +537,7 @@ class Engine:
                 continue
             watch.waiting.discard(rank.index)
             self.note(f"rank {rank.index}: load of {request_id} reported")
+        self.heard_of_a_failed_load |= bool(transfers.invalid_block_ids or getattr(transfers, "failed_recving", None))
         if transfers.invalid_block_ids:
             self.note(f"rank {rank.index}: blocks {sorted(transfers.invalid_block_ids)} reported bad")
 
@@ -545,9 +549,19 @@ class Engine:
         told = invalid if getattr(flight.output, "has_sync_kv_loads", False) else set()
         for suspect in flight.suspects:
             if not suspect.blocks & told and self._is_delivered(suspect.request):
-                self.breach(*suspect.breach)
+                self.breach(*suspect.breach, self.vllm_bugs.behind(*suspect.cell))
+        self._note_failed_load(flight, told)
         for request_id in (transfers.finished_recving or ()) if transfers is not None else ():
             self.loads.pop(request_id, None)
+
+    def _note_failed_load(self, flight: Flight, told: set[int]) -> None:
+        """From now on vLLM must keep requests away from the reported blocks, and from what was computed on them."""
+        spoilt = set(told)
+        for work in flight.works:
+            if told & {b for table in work.tables for b in table}:
+                spoilt |= work.written(self.shape.block_size)
+        for rank in self.ranks:
+            self.vllm_bugs.note(rank, spoilt, KEEPS_FAILED_LOAD)
 
     def _is_delivered(self, request: Request) -> bool:
         """Whether core uses what the oldest step in flight computes for the request."""
@@ -564,10 +578,10 @@ class Engine:
             raise SuiteError(f"{type(error).__name__}: {error}") from error
         if self.found:
             raise self.found[0]
-        for transfer in self.world.moving():
-            self._check_transfer(transfer)
+        self.dma.check()
         owners = Counter(block for table in self.tables().values() for block in table)
         for block in self.pool.blocks:
+            self.shared_a_block |= not block.is_null and block.ref_cnt > 1
             if not block.is_null and block.ref_cnt < owners[block.block_id]:
                 what = f"block {block.block_id} has {block.ref_cnt} references and {owners[block.block_id]} owners"
                 self.breach("references-exact", what)
@@ -575,17 +589,6 @@ class Engine:
             self.refine(self)
         if self.world.closed_calls:
             self.breach("no-call-after-close", ", ".join(self.world.closed_calls))
-
-    def _check_transfer(self, transfer: Transfer) -> None:
-        for key, segments, data in zip(transfer.keys, transfer.segments, transfer.notes.get("bytes", ()), strict=False):
-            if read_segments(segments) != data and not (self.shape.unit and self.is_part(key)):
-                self.breach("no-write-under-dma", f"bytes have changed in memory that {transfer} reads")
-        for block, incarnation in transfer.notes.get("blocks", {}).items():
-            name = "blocks-held-during-dma"
-            if self.incarnation.get(block, 0) != incarnation:
-                self.breach(name, f"block {block} was given to someone else under {transfer}")
-            if self.pool.blocks[block].ref_cnt == 0:
-                self.breach(name, f"block {block} is free under {transfer}")
 
     def note_prefixes(self) -> None:
         """Remember what every block hash stands for."""

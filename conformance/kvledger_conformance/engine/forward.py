@@ -14,25 +14,24 @@ from vllm.forward_context import ForwardContext
 from vllm.v1.request import Request
 
 from kvledger_conformance.engine import compat, oracle
+from kvledger_conformance.engine.dma import Dma
 from kvledger_conformance.engine.hooks import Results
 from kvledger_conformance.engine.memory import Rank
-from kvledger_conformance.store.world import World
+from kvledger_conformance.engine.vllm_bugs import FREES_UNDER_A_STEP, VllmBugs
 
 
 class Host(Protocol):
     """What a forward needs of its engine."""
 
     shape: compat.Shape
-    world: World
     ranks: list[Rank]
     weights: int
     guesses: dict[int, dict[int, int]]
     attempts: dict[int, int]
     reading_back: bool
-
-    def is_part(self, key: str) -> bool: ...
-    def rank_of(self, client: str) -> int | None: ...
-    def breach(self, name: str, what: str) -> None: ...
+    incarnation: dict[int, int]
+    dma: Dma
+    vllm_bugs: VllmBugs
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +60,8 @@ class Suspect:
     breach: tuple[str, str]
     blocks: frozenset[int]
     request: Request
+    cell: tuple[int, int] = (0, 0)
+    """The block, and the wrong value that was read there."""
 
 
 @dataclass(eq=False)
@@ -73,6 +74,8 @@ class Flight:
     fail_forward: bool = False
     loaded: dict[int, range] = field(default_factory=dict)
     """By request object: the positions that the connector has loaded, in the first step after the load."""
+    incarnation: dict[int, int] = field(default_factory=dict)
+    """How often each block had been given out when the step was scheduled."""
     told: set[int] = field(default_factory=set)
     """Ranks whose hooks have run."""
     marks: dict[int, int] = field(default_factory=dict)
@@ -148,7 +151,7 @@ class Forward:
             for cells in self.rank.cells.values():
                 cells[target] = cells[source]
         for work in flight.works:
-            self._check_writes(work)
+            self._check_writes(flight, work)
 
     def layer(self, flight: Flight, layer: int) -> None:
         """One layer, for all requests of the step."""
@@ -167,6 +170,8 @@ class Forward:
 
     def sample(self, flight: Flight) -> None:
         """What comes behind the last layer: the step's tokens."""
+        for work in flight.works:
+            self.engine.vllm_bugs.note(self.rank, self._given_away(flight, work), FREES_UNDER_A_STEP)
         flight.sampled[self.rank.index] = {
             work.request.request_id: [self.engine.guesses[id(work.request)][work.stop]] if work.samples else []
             for work in flight.works
@@ -231,7 +236,9 @@ class Forward:
             block, slot = table[position // size], 0 if is_state else shape.slot(position)
             if shape.holds(self.rank.index, position) and int(cells[block, slot]) != right[position]:
                 breach = self._wrong_input(work, tokens, position // size, block, (layer, head))
-                flight.suspects.append(Suspect(breach, frozenset({block}), work.request))
+                flight.suspects.append(
+                    Suspect(breach, frozenset({block}), work.request, (block, int(cells[block, slot])))
+                )
                 return
 
     def _wrong_input(
@@ -266,11 +273,14 @@ class Forward:
                     return other.index
         return None
 
-    def _check_writes(self, work: Work) -> None:
+    def _check_writes(self, flight: Flight, work: Work) -> None:
+        written = {b: flight.incarnation.get(b, 0) for b in work.written(self.engine.shape.block_size)}
+        bug = FREES_UNDER_A_STEP if self._given_away(flight, work) else ""
+        self.engine.dma.forward_writes(self.rank.index, written, bug)
+
+    def _given_away(self, flight: Flight, work: Work) -> set[int]:
+        """The blocks that this forward writes although vLLM has given them to another request."""
+        if self.engine.shape.role != "kv_producer":  # for the other roles, vLLM keeps them until the step is over
+            return set()
         written = work.written(self.engine.shape.block_size)
-        for transfer in self.engine.world.moving():
-            if self.engine.shape.unit and any(map(self.engine.is_part, transfer.keys)):
-                continue
-            touched = written & set(transfer.notes.get("blocks", ()))
-            if touched and self.engine.rank_of(transfer.client) == self.rank.index:
-                self.engine.breach("no-write-under-dma", f"the forward writes {sorted(touched)} under {transfer}")
+        return {b for b in written if self.engine.incarnation.get(b, 0) != flight.incarnation.get(b, 0)}

@@ -3,11 +3,16 @@
 A connector's threads are its own business, so the harness cannot ask them. It asks the kernel: the process is settled
 when every thread but the caller's sleeps and none has run between two looks. A thread that waits for Python's
 interpreter lock is woken by the pause between the looks, and so counts as not settled.
+
+Many connectors leave a thread behind for each engine, and a run builds hundreds of engines. So a new engine's looks leave
+out all older threads, except those that were there after the control: a connector's engines may share them.
 """
 
 import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 PAUSE_S = 0.0003
 TIMEOUT_S = 60.0
@@ -24,16 +29,68 @@ def _read(path: str) -> bytes:
         os.close(fd)
 
 
+class _Threads:
+    """The threads of this process that a look covers, by their ids in the kernel."""
+
+    def __init__(self) -> None:
+        self.engines = 0
+        self.shared: frozenset[str] | None = None
+        """None before the first control."""
+        self._lock = threading.Lock()
+        self._ignored: set[str] = set()
+        self._watched: frozenset[str] = frozenset()
+        self._listed_at: tuple[int, bytes] | None = None
+
+    def watched(self) -> frozenset[str]:
+        """Lists the threads again only if their number, or the newest process id, has changed."""
+        with self._lock:
+            now = os.stat("/proc/self/task").st_nlink, _read("/proc/loadavg").split()[-1]
+            if now != self._listed_at:
+                alive = frozenset(os.listdir("/proc/self/task"))
+                self._ignored &= alive  # the kernel uses ids again
+                self._watched, self._listed_at = alive - self._ignored, now
+            return self._watched
+
+    def ignore(self, threads: frozenset[str]) -> None:
+        with self._lock:
+            self._ignored |= threads
+            self._listed_at = None
+
+
+_threads = _Threads()
+
+
+def ignore(thread: threading.Thread) -> None:
+    """Wait no more for a thread of the suite itself."""
+    _threads.ignore(frozenset({str(thread.native_id)}))
+
+
+def share_threads() -> None:
+    """A control is over. Later engines wait for the threads that exist now, too."""
+    _threads.shared = _threads.watched()
+
+
+@contextmanager
+def engine_life() -> Iterator[None]:
+    """Around each engine. It does not wait for what closed engines have left behind."""
+    if not _threads.engines and _threads.shared is not None:
+        _threads.ignore(_threads.watched() - _threads.shared - {str(threading.get_native_id())})
+    _threads.engines += 1
+    try:
+        yield
+    finally:
+        _threads.engines -= 1
+
+
 def _look(own: str) -> dict[str, tuple[str, str]] | None:
     """Run time of every other thread, or None if one is not asleep."""
     seen = {}
-    for tid in os.listdir("/proc/self/task"):
-        if tid == own:
-            continue
+    for tid in _threads.watched() - {own}:
         try:
             state = _read(f"/proc/self/task/{tid}/stat").rpartition(b")")[2][1:2]
             ran = _read(f"/proc/self/task/{tid}/schedstat").split()
         except (FileNotFoundError, ProcessLookupError):
+            _threads.ignore(frozenset({tid}))
             return None
         if state != b"S":
             return None

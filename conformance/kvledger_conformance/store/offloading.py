@@ -13,7 +13,7 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 from kvledger_conformance import stream
 from kvledger_conformance.store import standin
-from kvledger_conformance.store.transfer import COPY_OF, Segments, read_segments, write_segments
+from kvledger_conformance.store.transfer import COPY_OF, Segments, Transfer, read_segments, write_segments
 
 CHUNKS = 64
 """Blocks that the CPU cache holds."""
@@ -25,6 +25,7 @@ class _Copy:
     behind: stream.Event
     blocks: list[tuple[int, Segments]]
     """For each block: its place in the CPU cache, and its KV memory."""
+    transfer: Transfer
 
 
 class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vLLM
@@ -67,7 +68,9 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
 
     def _submit(self, operation: str, job: int, device: Any, host: Any) -> bool:
         blocks = list(zip(host.block_ids.tolist(), self._memory(device), strict=True))
-        self._queues[operation].append(_Copy(job, stream.recorded(), blocks))
+        memory = [segment for _, segments in blocks for segment in segments]
+        transfer = self._world.begin(self._client, COPY_OF[operation], [""], [memory if operation == "put" else []])
+        self._queues[operation].append(_Copy(job, stream.recorded(), blocks, transfer))
         return True
 
     def _run_next(self, operation: str) -> None:
@@ -78,6 +81,7 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
                 self._chunks[chunk] = read_segments(segments)
             else:
                 write_segments(segments, self._chunks[chunk])
+        self._world.end(copy.transfer)
         self._finished.append(TransferResult(copy.job, success=True))
 
     def _memory(self, device: Any) -> list[Segments]:

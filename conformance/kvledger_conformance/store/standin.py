@@ -288,9 +288,7 @@ class MooncakeDistributedStore:
             world.wait_at(transfer, "after")
             return answer if fault is None else fault.change(answer)
         finally:
-            transfer.in_call = False
-            with world.changed:
-                world.changed.notify_all()
+            world.end(transfer)
 
     def _give_up(self, transfer: Transfer) -> list[int]:
         """-800: the client stops waiting, the bytes go on moving."""

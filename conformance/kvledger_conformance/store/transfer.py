@@ -8,6 +8,7 @@ from typing import Any, cast
 from kvledger_conformance.stream import HOLD_TIMEOUT_S as HOLD_TIMEOUT_S
 
 PHASES = ("before", "during", "after")
+PAUSES = {"before": " (paused at its start)", "during": " (paused halfway)", "after": " (paused at its end)"}
 COPIES = ("copy_in", "copy_out")
 """What a connector copies by itself: into KV blocks, and out of them."""
 COPY_OF = {"put": "copy_out", "get": "copy_in"}
@@ -108,6 +109,18 @@ class Transfer:
     def __post_init__(self) -> None:
         self._plan: list[tuple[list[tuple[int, int]], bytes]] = []
 
+    @property
+    def blocks(self) -> dict[int, int]:
+        """The KV blocks that it touches, and how often each had been given out when it began."""
+        return dict(self.notes.get("blocks") or self.notes.get("reads", {}))
+
+    @property
+    def failed(self) -> bool:
+        """Whether its fault has hit. A fault may name a position that the call does not have."""
+        if self.fault is None or self.fault.positions is None:
+            return self.fault is not None
+        return not self.keys or any(map(self.fault.spares, range(len(self.keys))))
+
     def start_late(self, plan: list[tuple[list[tuple[int, int]], bytes]]) -> None:
         """The call gives up; `plan` is what a late get still has to write."""
         self.late, self._plan = True, plan
@@ -119,5 +132,5 @@ class Transfer:
         self.late, self._plan = False, []
 
     def __str__(self) -> str:
-        where = f" held {self.at}" if self.at else " late" if self.late else ""
-        return f"{self.client}.{self.operation}#{self.serial}({len(self.keys)} keys){where}"
+        state = PAUSES.get(self.at or "", " (it has timed out, but its bytes still move)" if self.late else "")
+        return f"{self.operation} #{self.serial} of {self.client}{state}"

@@ -1,12 +1,14 @@
 """The store behind the stand-in's handles: its objects, and what shall happen to calls (gates, faults, late copies)."""
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from kvledger_conformance.store.transfer import COPIES, PHASES, Fault, ScriptedError, Segments, Transfer
-from kvledger_conformance.stream import HOLD_TIMEOUT_S
+from kvledger_conformance.stream import HOLD_TIMEOUT_S, Stream
 
 Moved = TypeVar("Moved")
 
@@ -39,6 +41,10 @@ class World:
     """KV memory: where it begins, its bytes, and the client whose rank it is."""
     damage_was_read: bool = False
     building: str = "client"
+    streams: dict[str, Stream] = field(default_factory=dict)
+    """The compute stream of each client that is a rank."""
+    intercepted: set[str] = field(default_factory=set)
+    """The operations of the connector's own store that its target lets the suite hold and fail."""
     on_commit: Callable[[Transfer, str, bytes], None] = lambda _transfer, _key, _data: None
     on_begin: Callable[[Transfer], None] = lambda _transfer: None
     on_read: Callable[[Transfer], None] = lambda _transfer: None
@@ -60,6 +66,27 @@ class World:
         self._next = 1
         self._serials: dict[tuple[str, str], int] = {}
         self._over = False
+        self._acting = "lookup"
+        self._owners: WeakKeyDictionary[threading.Thread, str] = WeakKeyDictionary()
+
+    # -- who calls ---------------------------------------------------------
+
+    @contextmanager
+    def acting_as(self, client: str) -> Iterator[None]:
+        """Inside the block, the hooks' thread works for this rank, and not for the scheduler."""
+        before, self._acting = self._acting, client
+        try:
+            yield
+        finally:
+            self._acting = before
+
+    def adopt(self, thread: threading.Thread) -> None:
+        """A new thread works for the same client as the thread that starts it."""
+        self._owners[thread] = self.caller()
+
+    def caller(self) -> str:
+        """The client for which this thread works."""
+        return self._owners.get(threading.current_thread(), self._acting)
 
     # -- control -----------------------------------------------------------
 
@@ -186,7 +213,7 @@ class World:
         gate = (transfer.client, transfer.operation, phase)
 
         def free() -> bool:
-            paused = self._paused and phase == "before" and transfer.operation not in COPIES
+            paused = self._paused and phase == "before" and transfer.operation not in (*COPIES, "close")
             return self._over or transfer.may_pass == phase or (gate not in self.gates and not paused)
 
         with self.changed:
@@ -217,9 +244,13 @@ class World:
             self.wait_at(transfer, "after")
             return moved
         finally:
-            transfer.in_call = False
-            with self.changed:
-                self.changed.notify_all()
+            self.end(transfer)
+
+    def end(self, transfer: Transfer) -> None:
+        """A call returns."""
+        transfer.in_call = False
+        with self.changed:
+            self.changed.notify_all()
 
     def used(self) -> int:
         """Bytes stored."""

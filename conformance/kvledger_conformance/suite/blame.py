@@ -10,10 +10,14 @@ from kvledger_conformance.store.transfer import ScriptedError
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 TOOLS = ("/torch/", "/numpy/", "/safetensors/", "/hypothesis/")
 """Libraries that work for whoever calls them."""
+ON_BEHALF = (("copies.py", "run"), ("calls.py", "_answer"), ("calls.py", "call"))
+"""Where the suite runs the connector's own operation, or raises the failure that its target names."""
 
 
 def is_suite(file: str) -> bool:
-    return "kvledger_conformance" in Path(file).parts[-3:-1]
+    """Whether a file belongs to the suite. The shipped connectors and their targets do not."""
+    folders = Path(file).parts[-3:-1]
+    return "kvledger_conformance" in folders and folders[-1] != "connectors"
 
 
 def _is_tool(file: str) -> bool:
@@ -37,7 +41,7 @@ def is_suites(error: BaseException) -> bool:
     frames = _frames(error)
     if not frames or isinstance(error, ScriptedError) or not is_suite(frames[-1].filename):
         return False
-    return frames[-1].name != "run" or not frames[-1].filename.endswith("copies.py")  # the connector's own operation
+    return (Path(frames[-1].filename).name, frames[-1].name) not in ON_BEHALF
 
 
 def where(error: BaseException, *, in_suite: bool = False) -> str:

@@ -19,6 +19,7 @@ from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.engine import Engine, ForwardFailedError
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import Impossible, SuiteError, Violation, require
+from kvledger_conformance.store import calls
 from kvledger_conformance.store.transfer import COPIES, COPY_OF, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import blame, targets
@@ -53,8 +54,9 @@ HANG_S = 6.0
 TRAFFIC = "other traffic"
 """How the ids of the suite's own requests begin, which overwrite free blocks."""
 TRAFFIC_STEPS = 6
-NO_MOONCAKE = "this fault needs the simulated Mooncake store"
-NO_CLOCK = "the connector does not follow the suite's clock"
+NO_MOONCAKE = "only a Mooncake client fails in this way"
+NOT_INTERCEPTED = 'the suite cannot reach the store\'s "{}" call (name it with setup.intercept in a target)'
+NO_CLOCK = "the connector does not follow the suite's clock (use setup.follow_clock in a target)"
 OURS = ("/kvledger_conformance/", "/vllm/v1/", "/hypothesis/", "/importlib/", "<frozen ")
 """Only programs for 0.1 import this."""
 DISTURBANCES = ("hold", "fault", "lose", "evict", "damage", "reset", "new_weights", "silent")
@@ -165,7 +167,7 @@ class Driver:
                 continue
             if transfer.operation in COPIES and transfer.number not in before and not transfer.in_call:
                 continue  # the connector's own copies are told when they were held
-            blocks = sorted(transfer.notes.get("blocks", transfer.notes.get("reads", ())))
+            blocks = sorted(transfer.blocks)
             where = f" blocks {blocks}" if blocks else ""
             fault = f" [{transfer.fault}]" if transfer.fault and transfer.number not in before else ""
             self.note(f"{transfer.client}: {transfer.operation} #{transfer.serial}{where} {state}{fault}")
@@ -175,8 +177,9 @@ class Driver:
     def do_add(self, name: str, blocks: str, tail: int, tokens: int, stop: int = 0, during: bool = False) -> None:
         """A request arrives: `blocks` full blocks of prompt by letter, `tail` tokens more, `tokens` to generate; with
         `stop`, the token that comes as that one ends it. With `during` it arrives while the next step runs."""
-        prompt = oracle.prompt_tokens(blocks, tail, self.engine.shape.block_size)
-        require(0 < len(prompt) <= self.engine.shape.max_model_len - tokens, "a prompt of no length, or too long")
+        shape = self.engine.shape
+        prompt = oracle.prompt_tokens(blocks, tail and tail + shape.tail_padding, shape.letter)
+        require(0 < len(prompt) <= shape.max_model_len - tokens, "a prompt of no length, or too long")
         require(name not in self.engine.arriving, f"{name} is on its way")
         if not during:
             self._add(name, prompt, tokens, stop)
@@ -275,7 +278,7 @@ class Driver:
 
     def do_forget(self) -> None:
         """Other traffic uses every free block once: the local cache forgets them, their bytes change."""
-        if self.engine.busy and not self._target.uses_store:
+        if not self._target.uses_store and (self.engine.busy or self.world.moving()):
             self._send_traffic()
             return
         self.engine.catch_up()  # other traffic's forwards run behind those that are launched
@@ -286,6 +289,7 @@ class Driver:
         blocks = pool.get_new_blocks(free)
         self.engine.check()
         for rank in self.engine.ranks:
+            self.engine.dma.traffic_writes(rank.index, [b.block_id for b in blocks])
             rank.spoil([b.block_id for b in blocks])
         pool.free_blocks(blocks)
         self.engine.borrowed = False
@@ -317,7 +321,7 @@ class Driver:
 
     def do_reset(self, running: bool = False, connector: bool = False) -> None:
         """`reset_prefix_cache`. With `running`, running requests are preempted and may resume in the next schedule."""
-        require(not _loading(self.engine.scheduler.requests.values()), "core cannot reset while loads are out")
+        require(not _loading(self.engine.scheduler.requests.values()), "vLLM cannot reset while loads are out")
         self._reset(running, connector)
 
     def _reset(self, running: bool, connector: bool) -> bool:
@@ -330,7 +334,7 @@ class Driver:
         except RuntimeError as error:
             if "Failed to reset KV cache" not in str(error):
                 raise
-            self.note("core refuses: some block is still referenced (a limit of core, not counted)")
+            self.note("vLLM refuses, because some block is still referenced")
             return False
         self.engine.reset_seen = self.engine.reset_seen or connector
         self._refused_reset = connector and not done
@@ -345,22 +349,35 @@ class Driver:
 
     # -- the store ---------------------------------------------------------
 
+    def _reaches(self, operation: str) -> bool:
+        """Whether the suite can hold and fail this call of the connector's store."""
+        return self._target.uses_store or operation in self.world.intercepted
+
+    def _gated(self, operation: str) -> set[str]:
+        """What waits if a script holds an operation. In place of a call that the suite cannot reach, its copy waits."""
+        if operation == "save":
+            return {"copy_out"} | (set() if self._target.copies_out else self._gated("put"))
+        return {operation if self._reaches(operation) else COPY_OF.get(operation, operation)}
+
     def do_hold(self, rank: int, operation: str, phase: str = "before") -> None:
-        """Calls of this rank wait at a gate. Without Mooncake, the copies of a put or a get wait in their place."""
-        require(operation in self._target.holds, f"the suite cannot hold {operation} for this connector")
+        """Calls of this rank wait at a gate. "save" stands for whatever reads the blocks: a put, or a copy before it."""
+        named = "put" if operation == "save" else operation
+        require(named in self._target.holds, f"the suite cannot hold {operation} for this connector")
         if not self._target.uses_store:
-            operation, phase = COPY_OF.get(operation, operation), phase.replace("during", "before")
-        held = (f"rank{rank}", operation, phase) in self.world.gates
-        require(rank < self.engine.shape.ranks and not held, "held already")
-        self.world.hold(f"rank{rank}", operation, phase)
+            phase = phase.replace("during", "before")
+        gates = {(f"rank{rank}", one, phase) for one in self._gated(operation)}
+        require(rank < self.engine.shape.ranks and gates - self.world.gates, "held already")
+        for gate in gates:
+            self.world.hold(*gate)
 
     def do_open(self, rank: int | None = None, operation: str | None = None) -> None:
         """Open gates: of one rank, one operation, or all."""
         client = None if rank is None else f"rank{rank}"
-        if operation is not None and not self._target.uses_store:
-            operation = COPY_OF.get(operation, operation)
-        require(any(client in (None, g[0]) and operation in (None, g[1]) for g in self.world.gates), "nothing is held")
-        self.world.release(client, operation)
+        operations = {gate[1] for gate in self.world.gates if client in (None, gate[0])}
+        operations &= operations if operation is None else self._gated(operation)
+        require(operations, "nothing is held")
+        for one in [None] if operation is None else operations:
+            self.world.release(client, one)
 
     def do_let_pass(self) -> None:
         """The calls that wait now go on, and the next calls wait again."""
@@ -376,11 +393,12 @@ class Driver:
         position: int | None = None,
         times: int | None = 1,
     ) -> None:
-        """The next calls of an operation go wrong; see `transfer.Fault`. Without Mooncake, a failing get is a `lose`."""
-        if not self._target.uses_store and (operation, kind, position, times) == ("get", "code", None, 1):
+        """The next calls of an operation go wrong; see `transfer.Fault`. A get that the suite cannot reach fails by `lose`."""
+        if not self._reaches(operation) and (operation, kind, position, times) == ("get", "code", None, 1):
             self.do_lose()
             return
-        require(self._target.uses_store, NO_MOONCAKE)
+        require(self._target.uses_store or kind in calls.FAULTS, NO_MOONCAKE)
+        require(self._reaches(operation), NOT_INTERCEPTED.format(operation))
         require(len(self.world.faults) < 3, "enough faults")
         positions = None if position is None else (position,)
         client = None if rank is None else f"rank{rank}"
@@ -392,7 +410,10 @@ class Driver:
     def do_lose(self) -> None:
         """The store loses its objects between the next lookup that hits and its load."""
         empty = self.engine.lose or (self.world.objects.clear if self._target.uses_store else None)
-        require(empty, "the target has no function that empties its store (Setup.lose)")
+        if empty is None and "get" in self.world.intercepted:
+            self.do_fault("get", "code")
+            return
+        require(empty, "the suite cannot fail a load (use setup.intercept or setup.lose in a target)")
 
         def lose() -> None:
             self.note("the store loses its objects")
@@ -429,7 +450,7 @@ class Driver:
 
     def do_silent(self) -> None:
         """The store goes silent for transfers; what needs no store must go on."""
-        require(self._target.uses_store, NO_MOONCAKE)
+        require(self._reaches("put"), NOT_INTERCEPTED.format("put"))
         for rank in self.engine.ranks:
             self.world.hold(f"rank{rank.index}", "put", "before")
         waiting = [r for r in self.engine.scheduler.requests.values() if not r.is_finished()]
@@ -495,14 +516,14 @@ class Driver:
         """A prompt that was computed while the store worked comes out of the store, the local cache having forgotten it."""
         require(not self.engine.busy, "only between requests")
         require(not self.world.faults and not self.world.gates, "the store does not work")
-        require(not self._refused_reset, "core kept blocks of before the reset, which nobody may store")
+        require(not self._refused_reset, "vLLM kept blocks from before the reset, which nobody may store")
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
         self.do_forget()
         name = f"recall {len(self.script)}"
         self.do_add(name, blocks, tail, tokens=1)
         self.do_steps(MOST_STEPS)
-        full = len(blocks) * self.engine.shape.block_size
-        saved = max(0, full + tail - self.engine.computed[name])  # a hit whose load fails saves nothing
+        full, prompt = len(blocks) * self.engine.shape.letter, self.engine.requests[name].num_prompt_tokens
+        saved = max(0, prompt - self.engine.computed[name])  # a hit whose load fails saves nothing
         loaded = self.recalled = min(self.engine.loaded.get(name, 0), saved)
         if loaded < full:
             disturbed = any(action["do"] in ("hold", "fault", "lose", "damage", "recover") for action in self.script)
@@ -514,7 +535,7 @@ class Driver:
         """The store works again, and has done so for a long time."""
         self.do_finish()
         if self._refused_reset:
-            require(self._reset(running=True, connector=True), "core refuses to reset an idle engine")
+            require(self._reset(running=True, connector=True), "vLLM refuses to reset an idle engine")
         self.do_wait(RECOVERY_S)
         self.expected.healthy = True
 

@@ -84,6 +84,7 @@ def bounded(seconds: float, engine: Engine | None = None) -> Iterator[None]:
     thread = threading.Thread(target=watcher.watch, name=OWN_THREADS + "hooks", daemon=True)
     before = signal.signal(INTERRUPT, watcher.interrupted)
     thread.start()
+    watch.ignore(thread)
     try:
         yield
     finally:

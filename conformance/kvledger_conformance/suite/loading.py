@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Callable
 from typing import Any
 
+from kvledger_conformance.connectors import SHIPPED
 from kvledger_conformance.usage import UsageError
 
 OLDEST, NEWEST = (0, 27, 1), (0, 36)
@@ -39,8 +40,12 @@ def check_release(release: str) -> None:
         raise UsageError(f"{release!r} is not a vLLM release", f"tested with {TESTED}")
     if numbers < OLDEST:
         raise UsageError(f"vLLM {release} is too old for this suite", f"0.27.1 or newer; tested with {TESTED}")
-    if numbers[:2] > NEWEST:
-        print(f"note: vLLM {release} is newer than this suite, which was tested with {TESTED}", file=sys.stderr)
+
+
+def notes_on(release: str) -> list[str]:
+    """What a user of this release of vLLM should know."""
+    is_newer = tuple(int(n) for n in re.findall(r"\d+", release)[:2]) > NEWEST
+    return [f"note: vLLM {release} is newer than this suite, which was tested with {TESTED}"] if is_newer else []
 
 
 def check_vllm() -> None:
@@ -74,7 +79,7 @@ def _broken_vllm(error: Exception, release: str = "") -> UsageError:
 def target_for(name: str, extra: str | None) -> Any:
     """The target that --target and --extra describe, with what the control has learnt about it.
 
-    MODULE:NAME names a connector's class or a `Target`.
+    The name is that of a target that comes with the suite, or MODULE:NAME of a connector's class or of a `Target`.
 
     Raises:
         UsageError: there is none.
@@ -86,11 +91,11 @@ def target_for(name: str, extra: str | None) -> Any:
     from kvledger_conformance.suite import targets, verdicts
 
     try:
-        target = targets.find(name)
+        target = targets.find(SHIPPED.get(name, name))
     except ValueError as error:
-        raise UsageError(
-            str(error), "MODULE:CLASS names a class as Python does, such as mine.connector:MyConnector"
-        ) from error
+        names = ", ".join(sorted({*targets.BUILT_IN, *SHIPPED}))
+        hint = f"name your class as in mine.connector:MyConnector, or one of {names}"
+        raise UsageError(str(error), hint) from error
     with standin.installed(World()):
         described = None if name in targets.BUILT_IN else getattr(_module(target.module), target.class_name, None)
         if isinstance(described, targets.Target):
@@ -142,6 +147,8 @@ def _check_class(module_name: str, class_name: str) -> None:
 def _module(name: str) -> Any:
     try:
         return importlib.import_module(name)
+    except UsageError:
+        raise
     except ModuleNotFoundError as error:
         if error.name is not None and (name == error.name or name.startswith(error.name + ".")):
             hint = "run from the folder that has it, set PYTHONPATH, or pip install it into this environment"
@@ -174,6 +181,8 @@ def _try(target: Any) -> None:
         compat.make_config(compat.Shape(), target.class_name, target.module, {})  # slow the first time: vLLM's part
         with driver.bounded(TRIAL_S), targets.running(target, compat.Shape(), World()):
             pass
+    except UsageError:
+        raise
     except driver.HangError as error:
         raise UsageError(
             f"constructing {target.class_name} takes more than {TRIAL_S:g} s\n{_tail(error)}",

@@ -81,6 +81,8 @@ class Tally:
     seen: Counter[str] = field(default_factory=Counter)
     left_out: Counter[str] = field(default_factory=Counter)
     """Drawn engines in which the connector does not start, by reason."""
+    of_vllm: list[Violation] = field(default_factory=list)
+    """Breaches that are vLLM's fault. Each has ended its run."""
 
 
 class Machine(RuleBasedStateMachine):
@@ -140,6 +142,11 @@ class Machine(RuleBasedStateMachine):
             self._had_late_copy |= self.knows("late")  # such a copy may land before the run ends
         except Impossible:
             self.tally.impossible[action] += 1
+        except Violation as violation:
+            self._broken = True
+            if not self.target.excuses(violation):
+                raise
+            self.tally.of_vllm.append(violation)
         except BaseException:
             self._broken = True
             raise

@@ -1,17 +1,12 @@
 """A run as JSON and as one page of Markdown: a table property × result, then each finding's story."""
 
-from __future__ import annotations
-
 import json
-from collections.abc import Iterable
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvledger_conformance.properties import PROPERTIES
-
-if TYPE_CHECKING:  # tables of stored results need no vLLM
-    from kvledger_conformance.suite.runner import Finding, Result
+from kvledger_conformance.suite.result import Result, shortest
 
 
 def write_json(result: Result, path: Path) -> None:
@@ -31,6 +26,7 @@ def write_json(result: Result, path: Path) -> None:
         "scenarios": result.scenarios,
         "scenarios_not_checked": result.scenarios_not_checked,
         "machines": result.machines,
+        "vllm_bugs": result.vllm_bugs,
         "properties": {name: None if name in result.not_checked else name not in result.broken for name in PROPERTIES},
         "verdicts": {name: result.verdict(name) for name in PROPERTIES},
         "violations": [{**asdict(f), "steps": len(f.script)} for f in result.findings],
@@ -44,16 +40,6 @@ def table(head: list[str], rows: list[list[Any]]) -> list[str]:
     return lines + ["| " + " | ".join(str(cell).replace("|", "\\|") for cell in row) + " |" for row in rows]
 
 
-def shortest(findings: Iterable[Finding]) -> dict[str, Finding]:
-    """The shortest finding per property."""
-    best: dict[str, Finding] = {}
-    for finding in findings:
-        known = best.get(finding.property)
-        if known is None or len(finding.script) < len(known.script):
-            best[finding.property] = finding
-    return best
-
-
 def verdict_lines(result: Result) -> list[str]:
     """The end of a run's output: each property with its verdict."""
     lines = [f"{name:28}{result.verdict(name):13}{result.reason(name)}".rstrip() for name in PROPERTIES]
@@ -62,7 +48,11 @@ def verdict_lines(result: Result) -> list[str]:
 
 def _remarks(result: Result) -> list[str]:
     replaced = [f"Replaced for this run: {', '.join(result.replaced)}."] if result.replaced else []
-    return [*replaced, *result.errors]
+    of_vllm: dict[str, list[str]] = {}
+    for one in result.vllm_bugs:
+        of_vllm.setdefault(one["why"], []).append(one["found_by"])
+    bugs = [f"Not counted ({', '.join(places)}): {why}." for why, places in of_vllm.items()]
+    return [*replaced, *bugs, *result.hints, *result.errors]
 
 
 def markdown(result: Result) -> str:

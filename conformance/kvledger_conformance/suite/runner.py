@@ -1,85 +1,29 @@
-"""One run on one target: scenarios, then state machines; every violation shrunk, told and kept."""
+"""One run on one target: scenarios, then state machines; every violation told and kept, and one for each property shrunk."""
 
 import dataclasses
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from typing import Any
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 from kvledger_conformance.engine import compat
-from kvledger_conformance.properties import PROPERTIES, Violation
+from kvledger_conformance.properties import PROPERTIES, WRONG_KV, Violation
 from kvledger_conformance.suite import machines, shrinking, targets, verdicts
-from kvledger_conformance.suite.driver import Script, driving
+from kvledger_conformance.suite.driver import NO_MOONCAKE, driving
+from kvledger_conformance.suite.result import Finding, Result, shortest
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
 
 FINDINGS_PER_MACHINE = 4
-NEED_MOONCAKE = ("faults", "late", "damage")
+NEED_MOONCAKE = ("late", "damage")
 """Machines whose actions exist only on the simulated store."""
 SHRINK_S = 15.0
-SCENARIO_SHRINK_S = 6.0
+SCENARIO_SHRINK_S = 2.0
 """Scenarios are short already."""
 
 
-@dataclass
-class Finding:
-    """A broken property: where it was found, and the shortest script known to break it."""
-
-    property: str
-    found_by: str
-    source: str
-    what: str
-    story: str
-    script: Script
-    shape: dict[str, Any]
-    past: list[str]
-    timeline: dict[str, Any]
-
-
-@dataclass
-class Result:
-    """Everything that one run did."""
-
-    target: str
-    vllm: str
-    profile: str
-    scenarios: list[dict[str, Any]] = field(default_factory=list)
-    """Those that hold or broke a property."""
-    machines: list[dict[str, Any]] = field(default_factory=list)
-    findings: list[Finding] = field(default_factory=list)
-    seconds: float = 0.0
-    connector: str = ""
-    command: str = ""
-    """Repeats the run."""
-    not_checked: list[str] = field(default_factory=list)
-    """Properties that are not broken, and for which no scenario holds."""
-    why_not_checked: dict[str, str] = field(default_factory=dict)
-    scenarios_not_checked: list[dict[str, Any]] = field(default_factory=list)
-    control: str = ""
-    errors: list[str] = field(default_factory=list)
-    """Of the suite itself."""
-    replaced: list[str] = field(default_factory=list)
-    """Parts of the connector that the target has replaced."""
-
-    @property
-    def broken(self) -> set[str]:
-        """Names of the broken properties."""
-        return {f.property for f in self.findings}
-
-    def verdict(self, name: str) -> str:
-        """Of a property: holds, broken or not checked."""
-        if name in self.broken:
-            return verdicts.BROKEN
-        return verdicts.NOT_CHECKED if name in self.not_checked else verdicts.HOLDS
-
-    def reason(self, name: str) -> str:
-        """Why a property is not checked, or how many scenarios stand behind its "holds"."""
-        if self.verdict(name) != verdicts.HOLDS:
-            return self.why_not_checked.get(name, "")
-        own = [one for one in (*self.scenarios, *self.scenarios_not_checked) if one["looks_for"] == name]
-        return f"{sum(one.get('broke', '') is None for one in own)} of its {len(own)} scenarios"
-
-
 Say = Callable[[str], None]
+Progress = Callable[[str, str, int, int], None]
+"""Hears of each piece of work: its stage, a mark for its result, and how many of the stage's pieces are done and exist."""
 
 
 def run(
@@ -93,26 +37,31 @@ def run(
     depth: int = 1,
     windows: bool = False,
     shrink: bool = True,
+    scenarios: Sequence[Scenario] | None = None,
+    known: Collection[str] = (),
+    progress: Progress = lambda _stage, _mark, _done, _total: None,
 ) -> Result:
     """The control, the scenarios and the chosen machines against one target.
 
     `seconds` bounds the machines together; `depth`: steps in
     flight, for the machines and for scenarios that do not ask for more; `windows`: machines have models with sliding
-    windows; `shrink`: findings are shortened."""
+    windows; `shrink`: the shortest finding of each property is shortened; `known`: see `known.py`."""
     begin = time.monotonic()
     name = target.name + (f", {depth} steps in flight" if depth > 1 else "") + (", windows" if windows else "")
     result = Result(name, compat.VLLM_VERSION, profile, connector=target.name)
     control = verdicts.control(target)
     target, result.control, result.replaced = control.target, str(control.verdict), list(control.replaced)
-    of_one = _Run(target, profile, reuse_ids, depth, result, say, shrink)
+    of_one = _Run(target, profile, reuse_ids, depth, result, say, progress, known)
     of_one.tell("control   store, forget, load", control.verdict)
     if control.verdict.violation is not None:
-        of_one.keep(control.verdict.violation, "control", "", verdicts.CONTROL_PAST, 0.0)
+        of_one.keep(control.verdict.violation, "control", verdicts.CONTROL_PAST)
     if control.verdict.holds:
-        for scenario in SCENARIOS:
-            of_one.scenario(scenario)
-        left_out = (*([] if target.damages else ["damage"]), *([] if target.uses_store else NEED_MOONCAKE))
-        of_one.machines([m for m in chosen if m not in left_out], machines.shapes_of(depth, windows=windows), seconds)
+        of_one.scenarios(SCENARIOS if scenarios is None else scenarios)
+        of_one.machines([m for m in chosen if _can_run(m, target)], machines.shapes_of(depth, windows=windows), seconds)
+        if shrink:
+            of_one.shorten()
+    if not control.waits_for_forwards and any(map(_may_lack_an_event, shortest(result.findings).values())):
+        result.hints += [verdicts.NO_EVENT] if target.late_forwards is not False else []
     result.seconds = round(time.monotonic() - begin, 1)
     reasons = {name: _why_not_checked(name, result) for name in PROPERTIES if name not in result.broken}
     result.why_not_checked = {name: why for name, why in reasons.items() if why}
@@ -120,16 +69,30 @@ def run(
     return result
 
 
+def _can_run(machine: str, target: targets.Target) -> bool:
+    if machine == "damage" and not target.damages:
+        return False
+    if machine == "faults":
+        return target.uses_store or target.intercepts
+    return target.uses_store or machine not in NEED_MOONCAKE
+
+
+def _may_lack_an_event(finding: Finding) -> bool:
+    return finding.shape["depth"] > 1 and finding.property in (*WRONG_KV, "no-write-under-dma")
+
+
 def _why_not_checked(name: str, result: Result) -> str:
-    """Empty if a scenario for the property holds."""
+    """The most common reason; empty if a scenario holds that has put the property in danger."""
     if result.control != verdicts.HOLDS:
         return "the control brought no right hit back"
-    ran = [one["broke"] for one in result.scenarios if one["looks_for"] == name]
+    ran = [one["broke"] for one in result.scenarios if one["hazard"] == name]
     if None in ran:
         return ""
-    reasons = [f"its scenario broke {other} first" for other in ran]
-    reasons += [one["why"] for one in result.scenarios_not_checked if one["looks_for"] == name]
-    return "; ".join(list(dict.fromkeys(reasons))[:2]) or "no scenario for it ran"
+    reasons = Counter(f"its scenario broke {other} first" for other in ran)
+    reasons.update(one["why"] for one in result.scenarios_not_checked if one["hazard"] == name)
+    if len(reasons) > 1:
+        del reasons[NO_MOONCAKE]  # another reason says what the author can do
+    return reasons.most_common(1)[0][0] if reasons else "no scenario for it ran"
 
 
 @dataclass(frozen=True)
@@ -140,36 +103,54 @@ class _Run:
     depth: int
     result: Result
     say: Say
-    shrink: bool
+    progress: Progress
+    known: Collection[str]
 
     def tell(self, what: str, verdict: verdicts.Verdict) -> None:
         self.say(f"{what}: {verdict}")
         if verdict.is_error:
             self.result.errors.append(f"{' '.join(what.split())}: {verdict.why}")
 
-    def scenario(self, scenario: Scenario) -> None:
+    def scenarios(self, scenarios: Sequence[Scenario]) -> None:
+        for number, scenario in enumerate(scenarios, 1):
+            self.progress("scenarios", self._scenario(scenario), number, len(scenarios))
+
+    def _scenario(self, scenario: Scenario) -> str:
+        """Returns pytest's mark for the result."""
         verdict = verdicts.judge(self.target, scenario, depth=self.depth, reuse_ids=self.reuse_ids)
-        self.tell(f"scenario  {scenario.name}", verdict)
-        facts, violation = (
-            {"name": scenario.name, "source": scenario.source, "looks_for": scenario.breaks},
-            verdict.violation,
-        )
+        self.tell(f"scenario  {scenario.id} ({scenario.name})", verdict)
+        facts = {"id": scenario.id, "name": scenario.name, "source": scenario.source}
+        facts |= {"looks_for": scenario.breaks, "hazard": scenario.endangers}
+        if verdict.of_vllm is not None:
+            self._note_vllms(verdict.of_vllm, scenario.id)
         if verdict.why:
             self.result.scenarios_not_checked.append(facts | {"why": verdict.why})
-            return
+            return "E" if verdict.is_error else "s"
+        violation = verdict.violation
         self.result.scenarios.append(facts | {"broke": None if violation is None else violation.name})
-        if violation is not None:
-            self.keep(violation, f"scenario: {scenario.name}", scenario.source, scenario.past, SCENARIO_SHRINK_S)
+        if violation is None:
+            return "."
+        return "x" if self.keep(violation, f"scenario: {scenario.name}", scenario.past, scenario).known else "F"
+
+    def _note_vllms(self, violation: Violation, found_by: str) -> None:
+        facts = {"found_by": found_by, "property": violation.name, "why": verdicts.vllms_fault(violation)}
+        self.result.vllm_bugs.append(facts | {"story": violation.story})
 
     def machines(self, chosen: list[str], wanted: tuple[compat.Shape, ...], seconds: float | None) -> None:
         shapes = tuple(shape for shape in wanted if chosen and self._starts(shape))
         begin = time.monotonic()
         for number, name in enumerate(chosen if shapes else ()):
             left = None if seconds is None else (seconds - (time.monotonic() - begin)) / (len(chosen) - number)
+            before = len(self.result.findings)
             try:
                 self._machine(name, shapes, left)
+                found = self.result.findings[before:]
+                mark = "." if not found else "x" if all(finding.known for finding in found) else "F"
             except Exception as error:  # noqa: BLE001 - `failed` says whose it is
-                self.tell(f"machine   {name}", verdicts.failed(error))
+                verdict = verdicts.failed(error)
+                self.tell(f"machine   {name}", verdict)
+                mark = "E" if verdict.is_error else "s"
+            self.progress("machines", mark, number + 1, len(chosen))
 
     def _starts(self, shape: compat.Shape) -> bool:
         try:
@@ -205,26 +186,50 @@ class _Run:
             self.say(f"machine   {name}: {effort}: {violation or 'nothing found'}")
             for why, count in tally.left_out.items():
                 self.say(f"machine   {name}: {count} engine(s) left out: {why}")
+            for one in {one.vllm_bug: one for one in tally.of_vllm}.values():
+                self._note_vllms(one, f"machine {name}")
             if violation is None:
                 return
-            self.keep(violation, f"machine: {name}", "", past)
+            self.keep(violation, f"machine: {name}", past)
             if violation.name == "engine-alive":
                 return  # an engine that died has nothing behind it
             past |= {violation.name}
 
     def keep(
-        self, violation: Violation, found_by: str, source: str, past: frozenset[str], budget_s: float = SHRINK_S
-    ) -> None:
-        """Note a finding, with the shortest script that leads there."""
-        script, found, shape = violation.script, violation, violation.shape
-        try:
-            if self.shrink and budget_s:
-                script, found = shrinking.shrink(
-                    self.target, shape, script, violation.name, past=past, budget_s=budget_s
-                )
-        except ValueError as error:
-            found.story += f"\n  ({error})"
-        where, how = (found_by, source), (dataclasses.asdict(shape), sorted(past))
-        self.result.findings.append(
-            Finding(violation.name, *where, found.what, found.story, script, *how, found.timeline)
+        self, violation: Violation, found_by: str, past: frozenset[str], scenario: Scenario | None = None
+    ) -> Finding:
+        """Note a finding."""
+        names = (violation.name, *((scenario.id, scenario.name) if scenario else ()))
+        finding = Finding(
+            property=violation.name,
+            found_by=found_by,
+            source=scenario.source if scenario else "",
+            what=violation.what,
+            story=violation.story,
+            script=violation.script,
+            shape=dataclasses.asdict(violation.shape),
+            past=sorted(past),
+            timeline=violation.timeline,
+            scenario=scenario.id if scenario else "",
+            known=any(name in self.known for name in names),
         )
+        self.result.findings.append(finding)
+        return finding
+
+    def shorten(self) -> None:
+        """Shrink the shortest new finding of each property. Each attempt builds an engine, so the others stay as they are."""
+        chosen = shortest(finding for finding in self.result.findings if not finding.known).values()
+        for number, finding in enumerate(chosen, 1):
+            try:
+                finding.script, found = shrinking.shrink(
+                    self.target,
+                    compat.Shape(**finding.shape),
+                    finding.script,
+                    finding.property,
+                    past=frozenset(finding.past),
+                    budget_s=SCENARIO_SHRINK_S if finding.scenario else SHRINK_S,
+                )
+                finding.what, finding.story, finding.timeline = found.what, found.story, found.timeline
+            except ValueError as error:
+                finding.story += f"\n  ({error})"
+            self.progress("shortening", ".", number, len(chosen))

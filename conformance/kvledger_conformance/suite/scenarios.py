@@ -25,7 +25,7 @@ SMALL = {"add": {"tail": "1", "tokens": "2"}}
 @dataclass(frozen=True, slots=True)
 class Scenario:
     """`breaks`: the property that a connector with this bug breaks. `past`: what may break before that and would hide it;
-    other scenarios look for it."""
+    other scenarios look for it. `hazard`: the property that the script puts in danger, if that is another one."""
 
     name: str
     source: str
@@ -33,6 +33,13 @@ class Scenario:
     script: Script
     shape: Shape = field(default_factory=Shape)
     past: frozenset[str] = frozenset()
+    id: str = ""
+    """GROUP/NAME. It stays the same in later releases, because files of known failures have it."""
+    hazard: str = ""
+
+    @property
+    def endangers(self) -> str:
+        return self.hazard or self.breaks
 
 
 def parse(text: str, file: str) -> tuple[Scenario, ...]:
@@ -82,7 +89,10 @@ class _Reader:
     def _end(self, facts: dict[str, Any], script: Script) -> None:
         if not facts and not script:
             return
-        if not script or facts.keys() - {"past", "shape"} not in ({"snippet"}, {"scenario", "source", "breaks"}):
+        if not script or facts.keys() - {"past", "shape", "id", "hazard"} not in (
+            {"snippet"},
+            {"scenario", "source", "breaks"},
+        ):
             raise ValueError("what ends here needs actions, and either snippet or scenario, source and breaks")
         if "snippet" in facts:
             self._snippets[facts["snippet"]] = script
@@ -133,6 +143,8 @@ KEYS: dict[str, Callable[[str], Any]] = {
     "snippet": str,
     "source": str,
     "breaks": _property,
+    "id": str,
+    "hazard": _property,
     "past": lambda text: frozenset(map(_property, text.split(", "))),
     "shape": lambda text: Shape(**_arguments(Shape, text.split(), {})),
 }

@@ -2,6 +2,7 @@
 
 import contextlib
 import importlib
+import inspect
 import os
 import tempfile
 import time
@@ -12,6 +13,10 @@ from typing import Any
 from unittest import mock
 
 from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.store import calls
+from kvledger_conformance.store.world import World
+
+FAILED = calls.StoreFailedError("the suite lets this call of the store fail")
 
 
 class _Time:
@@ -27,7 +32,14 @@ class _Time:
 class Setup:
     """A target's `prepare` gets this before an engine is built. All of it is undone after the engine's shutdown."""
 
-    def __init__(self, shape: Shape, address: str, clock: Callable[[], float], stack: contextlib.ExitStack) -> None:
+    def __init__(
+        self,
+        shape: Shape,
+        address: str,
+        clock: Callable[[], float],
+        stack: contextlib.ExitStack,
+        world: World | None = None,
+    ) -> None:
         self.shape = shape
         self.address = address
         """Of the simulated Mooncake master."""
@@ -36,7 +48,7 @@ class Setup:
         self.follows_clock = False
         self.replaced: list[str] = []
         """What `patch` has replaced. A result names it."""
-        self._clock, self._stack = clock, stack
+        self._clock, self._stack, self._world = clock, stack, world or World()
 
     @cached_property
     def folder(self) -> Path:
@@ -47,7 +59,29 @@ class Setup:
     def patch(self, owner: Any, name: str, value: Any) -> None:
         """Replace an attribute of a module or class, for example a GPU kernel by torch."""
         self._stack.enter_context(mock.patch.object(owner, name, value))
-        self.replaced.append(f"{owner.__name__.rpartition('.')[2]}.{name}")
+        self.replaced.append(f"{getattr(owner, '__name__', type(owner).__name__).rpartition('.')[2]}.{name}")
+
+    def intercept(self, owner: Any, name: str, operation: str, *, failure: Any = FAILED, per_key: bool = False) -> None:
+        """Let the suite delay, hang and fail a call to your store: the function `name` of a class, a module or an object.
+
+        `operation` says what the call does: "put", "get", "exists" or "close". `failure` is what your store does when this
+        call fails. An exception is raised, a function is called with the call's arguments, and anything else is returned.
+        With `per_key`, the call takes lists with an entry for each key, and answers with such a list. `failure` is then the
+        entry of a failed key, and the suite can fail single keys.
+
+        Raises:
+            ValueError: another operation, or `per_key` without such an entry.
+        """
+        if operation not in calls.OPERATIONS:
+            raise ValueError(f"operation {operation!r} of {name} is unknown; use one of {', '.join(calls.OPERATIONS)}")
+        if per_key and (isinstance(failure, BaseException) or callable(failure)):
+            raise ValueError(f"failure={failure!r} of {name} is no entry of a list; give one, such as failure=False")
+        of_class = inspect.isclass(owner)
+        is_static = of_class and isinstance(inspect.getattr_static(owner, name), (staticmethod, classmethod))
+        call = calls.StoreCall(self._world, operation, failure, per_key, is_method=of_class and not is_static)
+        wrapped = call.around(getattr(owner, name))
+        self._stack.enter_context(mock.patch.object(owner, name, staticmethod(wrapped) if is_static else wrapped))
+        self._world.intercepted.add(operation)
 
     def environment(self, **variables: str) -> None:
         """Set environment variables."""

@@ -35,7 +35,7 @@ def shrink(
             found = replay(target, shape, candidate, past=past)
         except (Impossible, SuiteError, TimeoutError):
             return None
-        return found if found is not None and found.name == name else None
+        return found if found is not None and found.name == name and not target.excuses(found) else None
 
     current = [a for a in script if a["do"] != "finish"]
     best = breaks(current)

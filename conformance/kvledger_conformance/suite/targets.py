@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvledger_conformance.engine import compat, copies, cuda
+from kvledger_conformance.engine import compat, copies, cuda, watch
 from kvledger_conformance.engine.build import build_engine
 from kvledger_conformance.engine.engine import Engine, VirtualClock
-from kvledger_conformance.properties import Impossible
+from kvledger_conformance.properties import Impossible, Violation
 from kvledger_conformance.store import master, standin
 from kvledger_conformance.store.transfer import COPIES
 from kvledger_conformance.store.world import World
@@ -57,14 +57,14 @@ class Target:
     """Whether a reset waits for running puts by design. A held put then blocks the reset, and that is no finding."""
     uses_store: bool = True
     """Whether the connector keeps its blocks in Mooncake; the control finds out. If not, scripts delay its copies at the KV
-    memory, and the only fault is `Setup.lose`."""
+    memory, and its faults are those of `Setup.intercept` and `Setup.lose`."""
     prepare: Callable[[Setup], dict[str, Any]] = lambda _setup: {}
     plain_objects: bool | None = None
     """Whether keys contain vLLM's block hashes and objects begin with the KV, so that each put can be checked at once.
     Other objects are judged only when they come back. None: the control finds out."""
     late_forwards: bool | None = None
-    """Whether a forward may run after its hooks, as on a GPU. None: only if the connector records a CUDA event in the
-    control, because a connector may rely on a forward of CPU tensors to be over when it returns."""
+    """Whether a forward may run after its hooks, as on a GPU. Only False turns that off. It is for a connector that sees CPU
+    tensors, and relies on their forward to be over when it returns."""
     hooks_wait: bool = True
     """Whether a hook may wait for a transfer. The suite then lets the transfer go on. If not, such a hook counts as hung."""
     late_s: int = 18
@@ -74,6 +74,32 @@ class Target:
     expectations of hits and waits."""
     longest_wait_s: float = math.inf
     """For that machine: how long a store that fails may keep a request waiting on an engine that computes nothing."""
+    block_size: int | None = None
+    """Tokens of a block. None: as each scenario says, mostly 4."""
+    prompt_blocks: int = 1
+    """Prompts and the pool are so many times as long. A connector that stores chunks names the blocks of one chunk."""
+    guards_against_vllm: bool = False
+    """Whether the connector promises right KV in spite of vLLM's known bugs. These then count as its own."""
+    longest_copy_s: float = math.inf
+    """Seconds on the suite's clock after which the connector gives up a copy out of blocks, and frees them. It must then
+    throw away what it has copied."""
+    copies_out: bool | None = None
+    """Whether a thread of the connector copies KV out of blocks with torch. None: the control finds out."""
+    intercepts: bool = False
+    """Whether `prepare` calls `Setup.intercept`; the control finds out."""
+
+    def __post_init__(self) -> None:
+        for name, value in (("block_size", self.block_size), ("prompt_blocks", self.prompt_blocks)):
+            if value is not None and (not isinstance(value, int) or value < 1):
+                raise ValueError(f"{name} is {value!r}; give a whole number of at least 1")
+
+    def excuses(self, violation: Violation) -> bool:
+        """Whether a breach counts as vLLM's, and not as the connector's."""
+        return bool(violation.vllm_bug) and not self.guards_against_vllm
+
+    def sized(self, shape: compat.Shape) -> compat.Shape:
+        """A script's shape with this target's block size and length of prompts."""
+        return shape.stretched(self.block_size or shape.block_size, self.prompt_blocks)
 
     def version(self) -> str:
         """What the report calls this target."""
@@ -93,10 +119,11 @@ def running(
     `store`: a world, for the stand-in to serve, or the address of a real Mooncake master. On a real store, time and
     transfers are real: nothing can be held or scripted, and what needs to see each transfer is not checked.
     """
-    clock, real = VirtualClock(), isinstance(store, str)
+    clock, real, shape = VirtualClock(), isinstance(store, str), target.sized(shape)
     with contextlib.ExitStack() as stack:
+        stack.enter_context(watch.engine_life())
         world, address = stack.enter_context(_serving(store))
-        setup = Setup(shape, address, time.monotonic if real else clock, stack)
+        setup = Setup(shape, address, time.monotonic if real else clock, stack, world)
         if not real:  # a connector without an address must neither reach a real master nor start a store
             setup.environment(MOONCAKE_MASTER=address)
         prepared = target.prepare(setup)
@@ -105,7 +132,7 @@ def running(
         stack.enter_context(target.around(time.monotonic if real else clock, address))
         if not real:
             stack.enter_context(copies.watched(world))
-            stack.enter_context(cuda.installed())
+            stack.enter_context(cuda.installed(world))
         world.hook_thread = threading.get_ident() if target.hooks_wait else None
         extra = {**prepared, **_with_folder({**target.extra(address), **target.options}, setup)}
         extra.update(shape.settings)
@@ -120,6 +147,7 @@ def running(
             raise Impossible(f"the connector refuses two steps in flight: {error}") from error
         engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
         engine.longest_call_s = target.longest_call_s or math.inf
+        engine.longest_copy_s = target.longest_copy_s
         engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
         order_is_known = not (shape.draft or shape.settings or shape.rank_heads > 1)
         engine.plain_objects = bool(target.plain_objects) and order_is_known
@@ -217,8 +245,9 @@ KVLEDGER = Target(
     around=_around_kvledger,
     prepare=_prepare_kvledger,
     plain_objects=True,
-    late_forwards=True,
+    guards_against_vllm=True,
     hooks_wait=False,
+    longest_copy_s=TRANSFER_TIMEOUT_S,
     longest_call_s=TRANSFER_TIMEOUT_S + QUARANTINE_S,
     damages=tuple(DAMAGES),
     variants=_VARIANTS,
@@ -303,7 +332,6 @@ VLLM = Target(
     extra=lambda _address: {"lookup_rpc_port": next(_numbers), "lookup_timeout_s": 4.0},
     prepare=_prepare_in_tree,
     plain_objects=True,
-    late_forwards=True,
     close=_in_tree_close,
     reset_waits=True,
     damages=tuple(DAMAGES),
@@ -318,7 +346,6 @@ OFFLOADING = Target(
         "spec_name": "SpecWithoutGpu",
         "cpu_bytes_to_use": 1 << 20,
     },
-    late_forwards=True,
     uses_store=False,
 )
 
@@ -354,5 +381,5 @@ def find(name: str) -> Target:
         return BUILT_IN[name]
     module, colon, class_name = name.partition(":")
     if not colon or not module or not class_name:
-        raise ValueError(f"target {name!r} is not one of {sorted(BUILT_IN)} and not MODULE:CLASS")
+        raise ValueError(f"target {name!r} is not the name of a target, and not MODULE:CLASS")
     return Target(name=name, module=module, class_name=class_name)

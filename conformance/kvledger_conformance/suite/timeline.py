@@ -56,7 +56,7 @@ class Watch:
                 continue
             transfer.notes["seen"] = True
             rank, by = self._engine.rank_of(transfer.client) or 0, f"{transfer.operation} #{transfer.serial}"
-            for block, incarnation in dict(transfer.notes.get("blocks", {})).items():
+            for block, incarnation in transfer.blocks.items():
                 row, whose = f"block {block}", self._whose(transfer, block)
                 yield _does(transfer), row, whose, by, rank
                 if out and (
@@ -80,6 +80,6 @@ class Watch:
 def _does(transfer: Transfer) -> str:
     if transfer.at == "before":
         return "queued"
-    if transfer.operation == "get":
+    if transfer.operation in ("get", "copy_in"):
         return "writes"
     return "sends" if transfer.in_call and transfer.notes.get("read") else "reads"

@@ -3,15 +3,17 @@
 import dataclasses
 from dataclasses import dataclass
 
-from kvledger_conformance.engine.compat import Shape
-from kvledger_conformance.engine.engine import Engine
+from kvledger_conformance.engine import watch
+from kvledger_conformance.engine.compat import VLLM_VERSION, Shape
 from kvledger_conformance.properties import Impossible, SuiteError, Violation
-from kvledger_conformance.suite import blame
-from kvledger_conformance.suite.driver import NO_CLOCK, Driver, Script, driving
+from kvledger_conformance.suite import blame, hazards
+from kvledger_conformance.suite.driver import Driver, Script, driving
+from kvledger_conformance.suite.result import BROKEN as BROKEN
+from kvledger_conformance.suite.result import HOLDS as HOLDS
+from kvledger_conformance.suite.result import NOT_CHECKED as NOT_CHECKED
 from kvledger_conformance.suite.scenarios import Scenario
 from kvledger_conformance.suite.targets import Target
 
-HOLDS, BROKEN, NOT_CHECKED = "holds", "broken", "not checked"
 CONTROL: Script = [
     {"do": "add", "name": "a", "blocks": "abc", "tail": 2, "tokens": 4},
     {"do": "finish"},
@@ -21,8 +23,11 @@ CONTROL_PAST = frozenset(
     {"blocks-held-during-dma", "no-write-under-dma", "references-exact", "one-completion-per-load"}
 )
 """A connector that breaks these properties can still bring a hit. The scenarios look for them."""
-ABOUT_LOADS = ("load-errors-complete", "one-completion-per-load", "bounded-retries", "computes-on-right-bytes")
-ABOUT_SAVES = ("stored-bytes-right", "blocks-held-during-dma")
+SUITE_ERROR = "an error of the suite"
+NO_EVENT = (
+    "The connector recorded no CUDA event and never synchronized. If it does so only for GPU tensors, "
+    "give its target late_forwards=False."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +39,8 @@ class Verdict:
     """Why the script checked nothing."""
     is_error: bool = False
     """Whether the reason is an error of the suite."""
+    of_vllm: Violation | None = None
+    """A breach that ended the script, and is vLLM's fault."""
 
     @property
     def holds(self) -> bool:
@@ -51,7 +58,7 @@ def failed(error: Exception) -> Verdict:
         return Verdict(why=str(error))
     if isinstance(error, SuiteError) or blame.is_suites(error):
         what = str(error) if isinstance(error, SuiteError) else blame.told(error)
-        return Verdict(why=f"an error of the suite: {what}", is_error=True)
+        return Verdict(why=f"{SUITE_ERROR}: {what}", is_error=True)
     return Verdict(why=f"the connector does not start or end in this engine: {blame.told(error)}")
 
 
@@ -63,10 +70,12 @@ class Control:
     """With what the control has learnt about it."""
     verdict: Verdict
     replaced: tuple[str, ...] = ()
+    waits_for_forwards: bool = False
+    """Whether the connector has recorded a CUDA event, or synchronized."""
 
 
 def control(target: Target) -> Control:
-    """Run the control, and see how the connector works: whether it uses Mooncake and events, and what its objects hold."""
+    """Run the control, and see how the connector works: whether it uses Mooncake, who copies, and what its objects hold."""
     unknown = dataclasses.replace(target, plain_objects=bool(target.plain_objects))
     try:
         with driving(unknown, Shape(), CONTROL_PAST) as driver:
@@ -77,15 +86,17 @@ def control(target: Target) -> Control:
             )
     except Exception as error:  # noqa: BLE001 - `failed` says whose it is
         return Control(target, failed(error))
+    watch.share_threads()
     if not verdict.holds:
         return Control(target, verdict, tuple(engine.replaced))
     seen = {
         "plain_objects": bool(engine.puts) and not engine.odd_objects,
-        "late_forwards": any(rank.stream.has_events for rank in engine.ranks),
+        "copies_out": any(transfer.operation == "copy_out" for transfer in engine.world.transfers),
     }
     learnt = {name: value if getattr(target, name) is None else getattr(target, name) for name, value in seen.items()}
-    known = dataclasses.replace(target, uses_store=target.uses_store and bool(engine.puts), **learnt)  # type: ignore[arg-type]
-    return Control(known, verdict, tuple(engine.replaced))
+    learnt |= {"uses_store": target.uses_store and bool(engine.puts), "intercepts": bool(engine.world.intercepted)}
+    known = dataclasses.replace(target, **learnt)  # type: ignore[arg-type]
+    return Control(known, verdict, tuple(engine.replaced), any(rank.stream.has_events for rank in engine.ranks))
 
 
 def _remembers(target: Target) -> bool:
@@ -109,6 +120,19 @@ def _bring_a_hit(driver: Driver) -> Verdict:
 
 def judge(target: Target, scenario: Scenario, *, depth: int = 1, reuse_ids: str = "at once") -> Verdict:
     """Run a scenario on a target that the control has returned, and read back what was stored."""
+    verdict = _played(target, scenario, depth, reuse_ids)
+    if verdict.violation is not None and target.excuses(verdict.violation):
+        return Verdict(why=vllms_fault(verdict.violation), of_vllm=verdict.violation)
+    if verdict.why and not verdict.is_error and scenario.breaks == "refines-the-model" and target.refine is None:
+        return Verdict(why=hazards.NO_MODEL)
+    return verdict
+
+
+def vllms_fault(violation: Violation) -> str:
+    return f"a known bug of vLLM {VLLM_VERSION}, not of the connector: {violation.vllm_bug}"
+
+
+def _played(target: Target, scenario: Scenario, depth: int, reuse_ids: str) -> Verdict:
     shape = dataclasses.replace(scenario.shape, depth=max(depth, scenario.shape.depth), reuse_ids=reuse_ids)
     try:
         with driving(target, shape, scenario.past) as driver:
@@ -118,39 +142,7 @@ def judge(target: Target, scenario: Scenario, *, depth: int = 1, reuse_ids: str 
             except Violation as violation:
                 verdict = Verdict(violation)
             else:
-                verdict = Verdict(why=_without_effect(driver, scenario, target))
+                verdict = Verdict(why=hazards.missing(driver, scenario))
     except Exception as error:  # noqa: BLE001 - `failed` says whose it is
         return failed(error)
     return verdict
-
-
-def _without_effect(driver: Driver, scenario: Scenario, target: Target) -> str:
-    """What the scenario is about and did not happen; empty if all of it happened."""
-    engine: Engine = driver.engine
-    world, verbs = engine.world, {action["do"] for action in scenario.script}
-    preempts = verbs & {"preempt", "until_preempted"} or any(action.get("running") for action in scenario.script)
-    watched = target.uses_store or any(operation == "copy_in" for _, operation, _ in world.reached)
-    needs = (  # whether the scenario needs it, whether it happened, and else the reason
-        (verbs & {"hold", "silent"}, world.reached, "no transfer or copy arrived where the suite delays it"),
-        (verbs & {"fault", "lose"}, driver.lost or any(t.fault for t in world.transfers), "no call met the fault"),
-        ("damage" in verbs, world.damage_was_read, "the damaged object was not read"),
-        (preempts, any(r.num_preemptions for _, r in engine.all_requests()), "no request was preempted"),
-        ("new_weights" in verbs, engine.weights, "the reset was refused"),
-        ("wait" in verbs, engine.follows_clock, NO_CLOCK),
-        ("crash" in verbs, engine.plain_objects, "a dead engine cannot read its objects back"),
-        ("shutdown" in verbs, world.closed_handles, "the connector closed no Mooncake client"),
-        (
-            scenario.shape.depth > 1,
-            engine.late_forwards,
-            "the connector records no CUDA event, so no forward was late (see late_forwards)",
-        ),
-        (scenario.breaks in ABOUT_LOADS, engine.attempts, "no load began"),
-        (scenario.breaks in ABOUT_SAVES, engine.plain_objects or engine.attempts, "nothing came back from the store"),
-        (
-            scenario.breaks == "no-write-under-dma",
-            watched,
-            "the suite saw no transfer whose memory it could watch",
-        ),
-        (scenario.breaks == "refines-the-model", target.refine, "only kvledger has this model"),
-    )
-    return next((reason for needed, happened, reason in needs if needed and not happened), "")
