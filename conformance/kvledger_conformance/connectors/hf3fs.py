@@ -1,5 +1,6 @@
 """A target for vLLM's `HF3FSKVConnector`, without its copy kernel and its HTTP calls."""
 
+import errno
 import importlib
 from typing import Any
 from unittest import mock
@@ -33,5 +34,8 @@ def hf3fs(setup: Setup) -> dict[str, Any]:
     setup.patch(module, "Hf3fsMetadataClient", lambda *_, **__: client)
     for name in {"signal", "atexit"} & vars(module).keys():  # it would take Ctrl-C from the process
         setup.patch(module, name, mock.Mock())
+    setup.intercept(module.Hf3fsClient, "batch_write", "put", failure=-errno.EIO, per_key=True)
+    setup.intercept(module.Hf3fsClient, "batch_read", "get", failure=-errno.EIO, per_key=True)
+    setup.intercept(client, "batch_key_exists", "exists", failure=RuntimeError("Failed to connect to metadata server"))
     setup.lose = server.key_metadata.clear
     return {"hf3fs_storage_path": str(setup.folder), "hf3fs_file_size": 1 << 23, "hf3fs_client_numjobs": 2}
