@@ -23,7 +23,7 @@ def mooncake():
 
 
 def example():
-    from vllm_connectors import example
+    from kvledger_conformance.connectors.example import example
 
     return example
 
@@ -148,15 +148,18 @@ def chunk_that_fills_a_block_crashes(target):
 
 def two_hf3fs():
     """`HF3FSKVConnector` keeps the blocks of a finished request until it reports, as the connectors of that time did."""
-    from vllm_connectors import hf3fs
+    from kvledger_conformance.connectors.hf3fs import hf3fs
 
     def prepare(setup):
         module = importlib.import_module(f"{V1}.hf3fs.hf3fs_connector")
-        extras, clients, losses = [], [], []
+        extras, clients, losses, calls = [], [], [], {}
         for name in ("first", "second"):
             extras.append(hf3fs.prepare(setup) | {"hf3fs_storage_path": str(setup.folder / name)})
             clients.append(module.Hf3fsMetadataClient())
             losses.append(setup.lose)
+            calls = calls or {call: getattr(module.Hf3fsClient, call) for call in ("batch_read", "batch_write")}
+        for call, intercepted_once in calls.items():  # the children share this class
+            setup.patch(module.Hf3fsClient, call, intercepted_once)
         # Each child needs a metadata server of its own. The scheduler and each rank connect their children in order.
         turns = itertools.cycle(clients)
         setup.patch(module, "Hf3fsMetadataClient", lambda *_, **__: next(turns))

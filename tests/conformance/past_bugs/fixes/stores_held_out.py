@@ -7,7 +7,7 @@ from tests.conformance.past_bugs.fixes.stores import asserts_in, driven, mooncak
 
 
 def mooncake_behind_a_cpu_cache():
-    from vllm_connectors import simple_cpu
+    from kvledger_conformance.connectors.simple_cpu import simple_cpu
 
     return multi(simple_cpu, mooncake())
 
