@@ -133,6 +133,8 @@ class Shape:
     """Tokens that have a hash, where blocks are longer (`--prefix-match-unit`); 0: a block."""
     policy: str = "fcfs"
     """`--scheduling-policy`: or "priority"."""
+    prefix_caching: bool = True
+    """Whether vLLM has a prefix cache of its own."""
     letter_tokens: int = 0
     """Tokens that a letter of a script's prompt stands for; 0: a block. See `stretched`, also for the next field."""
     tail_padding: int = 0
@@ -299,7 +301,7 @@ def _base_config(shape: Shape) -> VllmConfig:
             block_size=32,
             max_model_len=shape.max_model_len,
             enforce_eager=True,
-            enable_prefix_caching=True,
+            enable_prefix_caching=shape.prefix_caching,
             max_num_seqs=shape.max_num_seqs,
             scheduling_policy=shape.policy,
             max_num_batched_tokens=shape.max_num_batched_tokens,

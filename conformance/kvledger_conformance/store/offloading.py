@@ -49,7 +49,7 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
     def get_finished(self) -> list[TransferResult]:
         """Run the copies that nothing holds back, and report them."""
         for operation, queue in self._queues.items():
-            held = {gate for gate in self._world.gates if gate[:2] == (self._client, COPY_OF[operation])}
+            held = self._gates(operation)
             self._world.reached.update(held if queue else ())
             while queue and not held and queue[0].behind.query():
                 self._run_next(operation)
@@ -66,10 +66,14 @@ class Copier(OffloadingWorker):  # type: ignore[misc]  # mypy does not follow vL
         """From 0.36 on the next forward waits for these copies, and not the host. Both waits give the same order."""
         self.wait(job_ids)
 
+    def _gates(self, operation: str) -> set[tuple[str, str, str]]:
+        return {gate for gate in self._world.gates if gate[:2] == (self._client, COPY_OF[operation])}
+
     def _submit(self, operation: str, job: int, device: Any, host: Any) -> bool:
         blocks = list(zip(host.block_ids.tolist(), self._memory(device), strict=True))
         memory = [segment for _, segments in blocks for segment in segments]
-        transfer = self._world.begin(self._client, COPY_OF[operation], [""], [memory if operation == "put" else []])
+        transfer = self._world.begin(self._client, COPY_OF[operation], [""], [memory])
+        self._world.reached.update(self._gates(operation))
         self._queues[operation].append(_Copy(job, stream.recorded(), blocks, transfer))
         return True
 

@@ -1,6 +1,7 @@
 """One transfer call of the stand-in: what it touches, where it stands, and what is scripted to happen to it."""
 
 import ctypes
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -102,6 +103,7 @@ class Transfer:
     at: str | None = None
     may_pass: str | None = None
     """A gate that is open for this call alone."""
+    thread: int = field(default_factory=threading.get_ident)
     late: bool = False
     late_s: int = 0
     notes: dict[str, Any] = field(default_factory=dict)

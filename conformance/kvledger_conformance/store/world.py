@@ -66,6 +66,7 @@ class World:
         self._next = 1
         self._serials: dict[tuple[str, str], int] = {}
         self._over = False
+        self._unhindered: set[int] = set()
         self._acting = "lookup"
         self._owners: WeakKeyDictionary[threading.Thread, str] = WeakKeyDictionary()
 
@@ -101,6 +102,7 @@ class World:
         """Open gates: of one client, one operation, or all."""
         with self.changed:
             self.gates = {g for g in self.gates if client not in (None, g[0]) or operation not in (None, g[1])}
+            self._unhindered.clear()
             self.changed.notify_all()
 
     def let_pass(self) -> None:
@@ -108,6 +110,12 @@ class World:
         with self.changed:
             for transfer in self.held():
                 transfer.may_pass = transfer.at
+            self.changed.notify_all()
+
+    def let_thread_pass(self, thread: int) -> None:
+        """The calls of this thread pass all gates, until a gate is opened."""
+        with self.changed:
+            self._unhindered.add(thread)
             self.changed.notify_all()
 
     def serve_hook(self) -> None:
@@ -214,7 +222,8 @@ class World:
 
         def free() -> bool:
             paused = self._paused and phase == "before" and transfer.operation not in (*COPIES, "close")
-            return self._over or transfer.may_pass == phase or (gate not in self.gates and not paused)
+            is_open = gate not in self.gates or transfer.thread in self._unhindered
+            return self._over or transfer.may_pass == phase or (is_open and not paused)
 
         with self.changed:
             if gate in self.gates:

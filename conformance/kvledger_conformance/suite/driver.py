@@ -9,7 +9,7 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
@@ -54,6 +54,7 @@ HANG_S = 6.0
 TRAFFIC = "other traffic"
 """How the ids of the suite's own requests begin, which overwrite free blocks."""
 TRAFFIC_STEPS = 6
+LOOKUP_STEPS = 6
 NO_MOONCAKE = "only a Mooncake client fails in this way"
 NOT_INTERCEPTED = 'the suite cannot reach the store\'s "{}" call (name it with setup.intercept in a target)'
 NO_CLOCK = "the connector does not follow the suite's clock (use setup.follow_clock in a target)"
@@ -263,6 +264,22 @@ class Driver:
                 return
             self.do_step()
 
+    def do_until_loading(self) -> None:
+        """Steps until a load begins. A connector may take some steps for its lookup."""
+        before = sum(self.engine.attempts.values())
+        for _ in range(LOOKUP_STEPS):
+            if sum(self.engine.attempts.values()) > before or not self.engine.busy:
+                return
+            self.do_step()
+
+    def do_crowd(self, count: int) -> None:
+        """Requests with long, new prompts come and go. A small store must evict for them."""
+        shape = self.engine.shape
+        for _ in range(count):
+            blocks = min(shape.max_model_len - 2, self.engine.pool.get_num_free_blocks() // 2 * shape.block_size)
+            if blocks < shape.block_size or not self._pass_through(blocks // shape.block_size * shape.block_size + 1):
+                return
+
     def do_preempt(self) -> None:
         """The next steps find no free block for running requests, until vLLM preempts one by its own rules."""
         require(self.engine.scheduler.running and not self.engine.starve, "nothing runs")
@@ -276,10 +293,14 @@ class Driver:
             if self.engine.preemptions_now() > before:
                 return
 
-    def do_forget(self) -> None:
-        """Other traffic uses every free block once: the local cache forgets them, their bytes change."""
+    def do_forget(self, first: bool = False) -> None:
+        """Other traffic uses every free block once: the local cache forgets them, their bytes change.
+
+        With `first`, the traffic comes before preempted requests, as if it had a higher priority.
+        """
         if not self._target.uses_store and (self.engine.busy or self.world.moving()):
-            self._send_traffic()
+            with self._waiting_aside() if first else nullcontext():
+                self._send_traffic()
             return
         self.engine.catch_up()  # other traffic's forwards run behind those that are launched
         pool = self.engine.pool
@@ -293,6 +314,15 @@ class Driver:
             rank.spoil([b.block_id for b in blocks])
         pool.free_blocks(blocks)
         self.engine.borrowed = False
+
+    @contextmanager
+    def _waiting_aside(self) -> Iterator[None]:
+        queue = self.engine.scheduler.waiting
+        aside = [request for request in queue if request.status is RequestStatus.PREEMPTED]
+        queue.remove_requests(aside)
+        yield
+        for request in reversed(aside):
+            queue.prepend_request(request)
 
     def _send_traffic(self) -> None:
         """Real requests take the free blocks, because a connector may end a copy when it sees that its block is reused."""
@@ -309,19 +339,25 @@ class Driver:
             ]
             if not left:
                 return
-            number = len(engine.requests)
-            prompt = [1000 + number] * shape.block_size * min(most, len(left))
-            request = engine.add(f"{TRAFFIC} {number}", prompt, 1)
-            for _ in range(TRAFFIC_STEPS):
-                if not request.is_finished():
-                    self.do_step()
-            if not request.is_finished():
-                self.do_abort(request.request_id)
+            if not self._pass_through(shape.block_size * min(most, len(left))):
                 return
+
+    def _pass_through(self, tokens: int) -> bool:
+        """A request of other traffic; whether it has ended in time. If not, it is aborted."""
+        number = len(self.engine.requests)
+        request = self.engine.add(f"{TRAFFIC} {number}", [1000 + number] * tokens, 1)
+        for _ in range(TRAFFIC_STEPS):
+            if not request.is_finished():
+                self.do_step()
+        if request.is_finished():
+            return True
+        self.do_abort(request.request_id)
+        return False
 
     def do_reset(self, running: bool = False, connector: bool = False) -> None:
         """`reset_prefix_cache`. With `running`, running requests are preempted and may resume in the next schedule."""
-        require(not _loading(self.engine.scheduler.requests.values()), "vLLM cannot reset while loads are out")
+        loading = _loading(self.engine.scheduler.requests.values())
+        require(not loading or (connector and not running), "vLLM cannot reset while loads are out")
         self._reset(running, connector)
 
     def _reset(self, running: bool, connector: bool) -> bool:
@@ -383,6 +419,12 @@ class Driver:
         """The calls that wait now go on, and the next calls wait again."""
         require(self.world.gates, "nothing is held")
         self.world.let_pass()
+
+    def do_let_one_pass(self, newest: bool = False) -> None:
+        """The thread of the oldest call that waits, or of the newest, goes on. The connector's other threads keep waiting."""
+        require(self.world.gates, "nothing is held")
+        if waiting := self.world.held():
+            self.world.let_thread_pass(waiting[-1 if newest else 0].thread)
 
     def do_fault(
         self,
@@ -529,6 +571,23 @@ class Driver:
             disturbed = any(action["do"] in ("hold", "fault", "lose", "damage", "recover") for action in self.script)
             require(self.engine.follows_clock or not disturbed, f"a later retry may store the prompt, and {NO_CLOCK}")
             what = f"of {full} tokens that an earlier request computed, the next one loads {loaded}"
+            self.engine.breach("store-is-used", what)
+
+    def do_recall_answers(self, calm: str, disturbed: str) -> None:
+        """Two requests of equal lengths come again with their answers. The store must have as much of one as of the other."""
+        self.do_finish()
+        require({calm, disturbed} <= self.engine.requests.keys(), "no such request has come")
+        loaded = {}
+        for name in (calm, disturbed):
+            self.do_forget()
+            again = f"{name} again"
+            self.engine.add(again, [*self.engine.requests[name].all_token_ids, 1], 1)
+            self.do_steps(MOST_STEPS)
+            loaded[name] = self.engine.loaded.get(again, 0)
+        if loaded[disturbed] < loaded[calm]:
+            what = (
+                f"{loaded[calm]} tokens of {calm} come back from the store, but only {loaded[disturbed]} of {disturbed}"
+            )
             self.engine.breach("store-is-used", what)
 
     def do_calm(self) -> None:
