@@ -18,13 +18,13 @@ PEGAFLOW = ("pegaflow-llm==0.25.1",)
 
 
 def lmcache():
-    """LMCache in CPU memory, with a way to empty its store."""
-    base = importlib.import_module("lmcache_connector").in_memory
+    """The shipped target for LMCache, with a way to empty its store, and without threads that outlive an engine."""
+    base = importlib.import_module("kvledger_conformance.connectors.lmcache").in_memory
 
     def prepare(setup):
         extra, adapter = base.prepare(setup), lmcache_adapter()
         setup.lose = empty_lmcache
-        # Threads that outlive their engines add up, and slow the suite down until it stops.
+        # The suite looks at every thread in every step, so threads that add up slow it down until it stops.
         setup.patch(adapter.VllmServiceFactory, "maybe_create_offload_server", lambda _: None)
         setup.patch(adapter.VllmServiceFactory, "maybe_create_health_monitor", lambda *_, **__: None)
         setup.patch(getattr(importlib.import_module(base.module), base.class_name), "shutdown", end_lookups)
@@ -77,7 +77,7 @@ class _Server:
 
     def __init__(self):
         self.tensors, self.layers, self.blocks, self.leases = [], {}, {}, {}
-        self.numbers, self.loads = itertools.count(), queue.SimpleQueue()
+        self.numbers, self.loads = itertools.count(), {}
 
     def share(self, tensor):
         self.tensors.append(tensor)
@@ -88,8 +88,8 @@ class _Server:
         self.leases.clear()
 
     def register_context_batch(self, _instance, _space, rank, _pp, _tp, _world, _device, names, handles, *_, **__):
-        if not self.layers:
-            threading.Thread(target=self._copy_loads, daemon=True).start()
+        self.loads[rank] = queue.SimpleQueue()
+        threading.Thread(target=self._serve, args=(rank,), daemon=True).start()
         for name, handle in zip(names, handles, strict=True):
             self.layers[rank, name] = self.tensors[pickle.loads(handle)]
         return True, ""
@@ -113,15 +113,22 @@ class _Server:
         if any(lease not in self.leases for lease, _ in loads):
             return False, "no such lease"
         pairs = [pair for lease, (numbers,) in loads for pair in zip(self.leases[lease], numbers, strict=True)]
-        self.loads.put((rank, groups[0], pairs, _LoadState.named.pop(state)))
+        self.loads[rank].put((groups[0], pairs, _LoadState.named.pop(state)))
         return True, ""
 
-    def _copy_loads(self):
-        for rank, layers, pairs, state in iter(self.loads.get, None):
-            for (parts, number), layer in itertools.product(pairs, layers):
-                if number is not None:
-                    self.layers[rank, layer][number].copy_(parts[rank, layer])
-            state.state = 1
+    def _serve(self, rank):
+        for layers, pairs, state in iter(self.loads[rank].get, None):
+            state.state = 1 if self.copy_in(rank, layers, pairs) else -1
+
+    def copy_in(self, rank, layers, pairs):
+        for (parts, number), layer in itertools.product(pairs, layers):
+            if number is not None:
+                self.layers[rank, layer][number].copy_(parts[rank, layer])
+        return True
+
+    def stop(self):
+        for loads in self.loads.values():
+            loads.put(None)
 
     def release(self, *_):
         return True, ""
@@ -140,8 +147,11 @@ def pegaflow():
             importlib.import_module(f"pegaflow.connector{name}") for name in ("", ".worker", ".tp_shards")
         )
         server, context = _Server(), facade.ConnectorContext
-        setup.at_end(lambda: server.loads.put(None))
+        setup.at_end(server.stop)
         setup.lose = server.empty
+        setup.intercept(server, "save", "put", failure=(False, "the save failed"))
+        setup.intercept(server, "copy_in", "get", failure=False)
+        setup.intercept(server, "query_prefetch", "exists")
         setup.patch(facade, "EngineRpcClient", lambda _address: server)
         setup.patch(facade, "ConnectorContext", lambda **fields: context(**fields | {"device_id": 0}))
         setup.patch(worker, "CudaIPCWrapper", server.share)
