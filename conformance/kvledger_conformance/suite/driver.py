@@ -315,6 +315,11 @@ class Driver:
         pool.free_blocks(blocks)
         self.engine.borrowed = False
 
+    def do_uncache(self) -> None:
+        """The local cache forgets its free blocks at once. Unlike `forget`, this takes no step and changes no byte."""
+        pool = self.engine.pool
+        pool.evict_blocks({block.block_id for block in pool.blocks if not block.ref_cnt and not block.is_null})
+
     @contextmanager
     def _waiting_aside(self) -> Iterator[None]:
         queue = self.engine.scheduler.waiting

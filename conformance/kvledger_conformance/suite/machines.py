@@ -232,6 +232,8 @@ class Requests(Machine):
 class Stores(Requests):
     """Preemption, reuse and id reuse while stores are held: the road to #52360 and #51637."""
 
+    uncache = Act("uncache", "stored")
+    let_one_pass = Act("let_one_pass", "gates", newest=st.booleans())
     hold_put = Act("hold", rank=RANKS, operation="put", phase=PHASES)
     open_put = Act("open", "gates", rank=RANKS, operation="put")
     hold_copy = Act("hold", rank=RANKS, operation="copy_out", phase=ENDS)

@@ -66,6 +66,7 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
     "preempt": "The pool runs out of blocks",
     "until_preempted": "Steps until a request is preempted",
     "forget": "Other requests overwrite the free blocks",
+    "uncache": "vLLM's own cache forgets its free blocks",
     "reset": _reset,
     "new_weights": "All caches are reset, and the weights change",
     "hold": lambda action: f"Each {CALLS[action['operation']]} of rank {action['rank']} is paused",
