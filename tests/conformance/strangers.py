@@ -247,6 +247,112 @@ class IgnoresPreemptions(InDictionary):
     preempted = False
 
 
+class ForgetsItsEvent(InDictionary):
+    """The bug of vLLM #46278: the thread that saves does not wait for the forward pass."""
+
+    def submit(self):
+        return self.thread.submit(self.save, self.take_saves())
+
+
+class SynchronizesTheDevice(InDictionary):
+    """Right: the thread that saves waits for the whole device, and needs no event."""
+
+    def submit(self):
+        saves = self.take_saves()
+        return self.thread.submit(lambda: torch.cuda.synchronize() or self.save(saves))
+
+
+class LoadsInItsStep(Blocking):
+    """Right: loads before the forward pass, and reports the blocks that have failed with the same step."""
+
+    def get_num_new_matched_tokens(self, request, num_computed_tokens):
+        return super().get_num_new_matched_tokens(request, num_computed_tokens)[0], False
+
+    def get_finished(self, finished_req_ids):
+        return None, None
+
+    def wait_for_save(self):
+        saves = self.take_saves()
+        if not self.bad:
+            self.save(saves)
+
+
+class ReportsAStepLate(LoadsInItsStep):
+    """Reports the failed blocks of a synchronous load only with the next step."""
+
+    earlier: frozenset[int] = frozenset()
+
+    def get_block_ids_with_load_errors(self):
+        earlier, self.earlier = self.earlier, frozenset(super().get_block_ids_with_load_errors())
+        return set(earlier)
+
+
+class StoresChunks(Blocking):
+    """Right: needs blocks of 16 tokens, and offers only hits of whole chunks of 256 tokens."""
+
+    def get_num_new_matched_tokens(self, request, num_computed_tokens):
+        hit = super().get_num_new_matched_tokens(request, num_computed_tokens)[0]
+        hit = max(0, (num_computed_tokens + hit) // 256 * 256 - num_computed_tokens) if self.size == 16 else 0
+        return hit, hit > 0
+
+
+class Client:
+    """Of a store that is not Mooncake."""
+
+    objects: ClassVar[dict[str, bytes]] = {}
+
+    def has(self, key):
+        return key in self.objects
+
+    def put(self, key, data):
+        self.objects.setdefault(key, data)
+
+    def get(self, key):
+        return self.objects.get(key, b"")
+
+    def close(self):
+        pass
+
+
+class WithOwnStore(InDictionary):
+    """Right: treats a call that fails as a miss."""
+
+    def __init__(self, config, role, kv_cache_config):
+        super().__init__(config, role, kv_cache_config)
+        self.client = Client()
+
+    def call(self, name, *arguments):
+        try:
+            return getattr(self.client, name)(*arguments)
+        except OSError:
+            return b""
+
+    def has(self, key):
+        return self.call("has", key)
+
+    def put(self, key, data):
+        self.call("put", key, data)
+
+    def get(self, key):
+        return self.call("get", key)
+
+    def shutdown(self):
+        super().shutdown()
+        self.client.close()
+
+
+class TrustsItsStore(WithOwnStore):
+    """Lets the error of a get out of its hook."""
+
+    def get(self, key):
+        return self.client.get(key)
+
+
+class ClosesItsStoreEarly(WithOwnStore):
+    def shutdown(self):
+        self.client.close()
+
+
 class Hangs(Blocking):
     def wait_for_save(self):
         threading.Event().wait(30)  # the line of the hang
@@ -276,9 +382,15 @@ def of(connector: type, **fields: Any) -> Target:
     def prepare(setup: Setup) -> dict[str, Any]:
         InDictionary.objects.clear()
         setup.lose = InDictionary.objects.clear if issubclass(connector, InDictionary) else None
+        if issubclass(connector, WithOwnStore):
+            Client.objects.clear()
+            setup.lose = None
+            for name, operation in (("has", "exists"), ("put", "put"), ("get", "get"), ("close", "close")):
+                setup.intercept(Client, name, operation)
         return {}
 
     return Target(connector.__name__, __name__, connector.__name__, prepare=prepare, **fields)
 
 
 in_dictionary, ignores_preemptions = of(InDictionary), of(IgnoresPreemptions)
+with_own_store = of(WithOwnStore)

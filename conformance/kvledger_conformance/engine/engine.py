@@ -139,6 +139,7 @@ class Engine:
     loaded_positions: dict[int, range] = field(default_factory=dict)
     """By request object, until the request computes."""
     loaded_asynchronously: bool = False
+    lost_objects: bool = False
     heard_of_a_failed_load: bool = False
     shared_a_block: bool = False
     """Whether a block has had two references at a time."""
@@ -278,6 +279,12 @@ class Engine:
         """Whether an object is the begin of a block, which its request goes on writing."""
         name = self.name_in(key)
         return name is not None and len(self.names[name]) % self.shape.block_size > 0
+
+    def only_saves_were_hindered(self) -> bool:
+        """Whether wrong KV that comes back must have been stored so: the script has delayed a save, and no load."""
+        held = {operation for _, operation, _ in self.world.reached}
+        failed = self.lost_objects or any(transfer.fault for transfer in self.world.transfers)
+        return bool(held) and held <= {"put", "copy_out"} and not failed and not self.plain_objects
 
     def name_in(self, key: str) -> bytes | None:
         """The hash of an object: of those in its key the one of most tokens."""

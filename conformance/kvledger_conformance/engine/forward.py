@@ -33,6 +33,8 @@ class Host(Protocol):
     dma: Dma
     vllm_bugs: VllmBugs
 
+    def only_saves_were_hindered(self) -> bool: ...
+
 
 @dataclass(frozen=True, slots=True)
 class Work:
@@ -254,7 +256,7 @@ class Forward:
         name = "nothing-stale-after-reset" if old else "load-errors-complete" if loaded else "computes-on-right-bytes"
         what = f"computes on wrong KV in block {block} (its block {index}) of rank {self.rank.index}"
         why = ", which an earlier load should have filled" if loaded else ""
-        if loaded and not old and self.engine.reading_back:
+        if loaded and not old and (self.engine.reading_back or self.engine.only_saves_were_hindered()):
             name, why = "stored-bytes-right", ", as it came back from a store that works"
         owner = self._owner(tokens, index, block, place)
         if owner is not None:

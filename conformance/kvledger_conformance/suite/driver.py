@@ -81,8 +81,6 @@ class Driver:
         self._refused_reset = False
         """Whether vLLM has kept blocks of before the last reset: they may be stored under no key."""
         self.dead = False
-        self.lost = False
-        """Whether the store has lost its objects before a load."""
         self.recalled = 0
         """Tokens that the last `recall` loaded."""
         self.expected = Expectations(engine, target.longest_wait_s, binding=bool(target.variants))
@@ -464,7 +462,7 @@ class Driver:
 
         def lose() -> None:
             self.note("the store loses its objects")
-            self.lost = self._failing_loads = True
+            self.engine.lost_objects = self._failing_loads = True
             if empty is not None:
                 empty()
 
@@ -482,6 +480,7 @@ class Driver:
         key = keys[index % len(keys)]
         name = next((h.hex() for h in self.engine.names if h.hex() in key), key)
         gone = [k for k in keys if name in k] if all_ranks else [key]
+        self.engine.lost_objects = True
         self.note(f"evicted {self.world.evict(gone)} object(s)")
 
     def do_damage(self, kind: str, index: int = 0, other: int = 0) -> None:
