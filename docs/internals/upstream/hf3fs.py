@@ -1,4 +1,4 @@
-"""Three bugs of vLLM's HF3FS connector, on a real engine: a CPU, and a model of two layers with random weights.
+"""Four bugs of vLLM's HF3FS connector, on a real engine: a CPU, and a model of two layers with random weights.
 
 Run it with the conformance suite installed and conformance/examples on PYTHONPATH. The suite's target replaces the
 connector's GPU copy kernel, its CUDA streams and its HTTP hop. Each line of the output names a bug and says whether it is there.
@@ -88,6 +88,7 @@ with contextlib.ExitStack() as stack:
     if not loaded[0][0] or computed[0][0] or loaded[0][1] != computed[0][1]:
         raise RuntimeError(f"the control failed: loaded {loaded[0]}, computed {computed[0]}")
     say("wrong KV after a preemption", loaded[1][1] != computed[1][1], f"loaded {loaded[1]}, computed {computed[1]}")
+    say("less is stored after a preemption", loaded[1][0] < loaded[0][0], f"{loaded[1][0]} tokens of {loaded[0][0]}")
 
     ask([list(range(260, 510))], 1)  # other traffic overwrites the blocks
     os.truncate(setup.folder / "hf3fs_vllm_data_file_0", 0)

@@ -1,0 +1,160 @@
+"""The shipped targets: each brings a hit, each of its broken properties has an explanation, and no connector is forgotten.
+
+A test is skipped if its target needs a newer vLLM, or LMCache. The skip's message has the remedy.
+"""
+
+import ast
+import importlib.util
+import os
+import pkgutil
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvledger_conformance import connectors
+from kvledger_conformance.connectors import NOT_TESTED, SHIPPED, needs
+from kvledger_conformance.engine.compat import RELEASE
+from kvledger_conformance.suite import targets, verdicts
+from kvledger_conformance.suite.scenarios import SCENARIOS
+from kvledger_conformance.usage import UsageError
+
+ROOT = Path(__file__).resolve().parents[2]
+NAMES = sorted(SHIPPED.keys() - {"naive"})  # that one is the suite's own example
+BROKEN: dict[str, dict[str, str]] = {
+    "example": {
+        "computes-on-right-bytes": "all ranks write the same file",
+        "engine-alive": "T33, T35",
+        "load-errors-complete": "T33",
+        "store-is-used": "T34",
+        "stored-bytes-right": "T33",
+    },
+    "hf3fs": {
+        "blocks-held-during-dma": "T18",
+        "bounded-pins": "T26",
+        "engine-alive": "T18",
+        "load-errors-complete": "T17",
+        **({"stored-bytes-right": "T19"} if RELEASE < (0, 34) else {"store-is-used": "T25"}),
+    },
+    "lmcache": {"stored-bytes-right": "T29"},
+    "lmcache-mp": {"blocks-held-during-dma": "T31", "bounded-pins": "T32", "engine-alive": "T31"},
+    "lmcache-v1": {"stored-bytes-right": "T29"},
+    "multi": {},
+    "offloading-tiers": {"nothing-stale-after-reset": "T28"},
+    "simple-cpu": {},
+    "umbp": {"engine-alive": "T27"},
+}
+"""For each target: the properties that it breaks, and why. The ids are those of docs/internals/found.md."""
+SCRIPTS = [
+    ("example", "example_connector.py long", 3),
+    ("example", "example_connector.py lost", 3),
+    ("hf3fs", "silent_store.py hf3fs", 1),
+    ("lmcache", "lmcache_in_process.py", 1),
+    ("lmcache-mp", "lmcache_mp.py abort", 2),
+    ("lmcache-mp", "lmcache_mp.py fail", 1),
+    ("lmcache-mp", "silent_store.py lmcache-mp", 1),
+    ("offloading-tiers", "offloading_tiers.py", 1),
+    ("umbp", "silent_store.py umbp", 2),
+]
+"""The target of each script in docs/internals/upstream, its command, and how many bugs it sees."""
+
+
+def shipped(name: str) -> targets.Target:
+    if name in ("lmcache", "lmcache-v1") and RELEASE >= (0, 36):
+        pytest.skip("LMCache 0.5.7 and older end this release's engine (T30)")
+    try:
+        found: targets.Target = pkgutil.resolve_name(SHIPPED[name])
+    except UsageError as error:
+        pytest.skip(str(error))
+    return found
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_control_holds(name):
+    control = verdicts.control(shipped(name))
+    assert control.verdict.holds, control.verdict
+    assert control.target.intercepts == (name not in ("simple-cpu", "multi"))  # their store is a tensor
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("name", NAMES)
+def test_only_the_explained_properties_are_broken(name):
+    target = verdicts.control(shipped(name)).target
+    judged = {scenario.name: verdicts.judge(target, scenario, reuse_ids="never") for scenario in SCENARIOS}
+    assert not {title: str(verdict) for title, verdict in judged.items() if verdict.is_error}
+    broken = {verdict.violation.name: title for title, verdict in judged.items() if verdict.violation is not None}
+    assert broken.keys() == BROKEN[name].keys(), broken
+
+
+def test_each_explanation_is_on_the_page_of_found_bugs():
+    assert sorted(BROKEN) == NAMES
+    ids = {one for broken in BROKEN.values() for why in broken.values() for one in re.findall(r"T\d+", why)}
+    assert ids <= set(re.findall(r"^\| (T\d+) ", (ROOT / "docs/internals/found.md").read_text(), re.MULTILINE))
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(("name", "command", "bugs"), SCRIPTS)
+def test_a_real_engine_shows_the_bugs(name, command, bugs):
+    shipped(name)
+    path = os.pathsep.join(filter(None, [str(ROOT / "conformance"), os.environ.get("PYTHONPATH")]))
+    said = subprocess.run(
+        [sys.executable, *command.split()],
+        cwd=ROOT / "docs/internals/upstream",
+        env={**os.environ, "PYTHONPATH": path},
+        stdout=subprocess.PIPE,
+        text=True,
+        check=True,
+        timeout=600,
+    ).stdout
+    assert said.count(": seen: ") == bugs, said
+
+
+def class_of(name: str) -> str:
+    """The connector of a shipped target. It is read from the source, because the module may refuse this environment."""
+    module, _, attribute = SHIPPED[name].partition(":")
+    spec = importlib.util.find_spec(module)
+    assert spec is not None
+    body = ast.parse(Path(str(spec.origin)).read_text()).body
+    (function,) = (node for node in body if isinstance(node, ast.FunctionDef) and node.name == attribute)
+    (found,) = re.findall(r":(\w+)['\"]", ast.unparse(function.decorator_list[0]))
+    return str(found)
+
+
+def test_each_connector_of_vllm_has_a_target_or_a_reason():
+    from vllm.distributed.kv_transfer.kv_connector import factory
+
+    source = Path(factory.__file__).read_text()  # plugins register their connectors, too
+    registered = set(re.findall(r'^KVConnectorFactory\.register_connector\(\s*"(\w+)"', source, re.MULTILINE))
+    tested = {*map(class_of, NAMES), *(target.class_name for target in targets.BUILT_IN.values())}
+    assert "OffloadingConnector" in registered
+    assert not registered - tested - NOT_TESTED.keys()
+    assert not tested & NOT_TESTED.keys()
+
+
+def test_the_list_of_targets_imports_neither_vllm_nor_torch():
+    code = f"import sys, {connectors.__name__}; sys.exit(bool({{'vllm', 'torch'}} & sys.modules.keys()))"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT / "conformance", check=True)
+
+
+def test_an_old_vllm_is_refused_with_the_remedy():
+    needs.vllm(RELEASE[:2], "mine")
+    with pytest.raises(UsageError, match=r"(?s)mine needs vLLM 9\.1\.0 or newer.*--vllm 9\.1\.0"):
+        needs.vllm((9, 1), "mine")
+
+
+@pytest.mark.parametrize(
+    ("source", "remedy"),
+    [
+        ("import missing_package", "no module missing_package.*pip install --no-deps lmcache==0.5.6 "),
+        ("from vllm import removed_name", "cannot import name 'removed_name'.*--vllm 0.32.0"),
+    ],
+)
+def test_an_lmcache_that_does_not_import_is_refused_with_the_remedy(source, remedy, tmp_path, monkeypatch):
+    (tmp_path / "part_of_lmcache.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("LMCACHE_TRACK_USAGE", "true")
+    with pytest.raises(UsageError, match=f"(?s){remedy}"):
+        needs.lmcache("part_of_lmcache", "0.5.6")
+    assert os.environ["LMCACHE_TRACK_USAGE"] == "false"
