@@ -14,7 +14,8 @@ engine.llm.apply_model(lambda model: model.model.embed_tokens.weight.data.neg_()
 succeeded = engine.llm.reset_prefix_cache(reset_connector=True)
 engine.ask([1, 2, 3])  # promotions are held until the workers have seen the reset
 loaded = engine.ask(prompt)
-engine.setup.lose()
+for file in list(engine.setup.folder.rglob("*.bin")):
+    file.unlink()
 computed = engine.ask(prompt)
 what = f"the reset returns {succeeded}, loaded {loaded}, computed {computed}"
 say("old KV is served after a reset", succeeded and loaded[0] > 0 and loaded[1] != computed[1], what)
