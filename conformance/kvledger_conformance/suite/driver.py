@@ -510,6 +510,18 @@ class Driver:
         left = [r.request_id for r in waiting if not r.is_finished()]
         self.engine.breach("bounded-pins", f"{left} did not finish in {SILENT_STEPS} steps of a silent store")
 
+    def do_go_on_failing(self) -> None:
+        """The store's faults go on. A connector may retry within itself, unseen by vLLM, but it must give up in the end."""
+        require(self.world.faults, "no fault")
+        self.do_steps(SILENT_STEPS)
+        before = len(self.world.transfers)
+        self.do_steps(STARVE_STEPS)
+        retries = any(t.operation == "get" and t.failed for t in self.world.transfers[before:])
+        waiting = [name for name, r in self.engine.requests.items() if not (r.is_finished() or r.num_output_tokens)]
+        if retries and waiting:
+            what = f"{waiting[0]} still waits after {SILENT_STEPS} steps, and the connector still repeats a get that fails"
+            self.engine.breach("bounded-retries", what)
+
     def do_finish(self) -> None:
         """The store answers again; the engine goes idle; then everything must be right."""
         self.world.release()

@@ -80,6 +80,7 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
     "damage": lambda action: f"A stored object {DAMAGES[action['kind']]}",
     "land": "The late bytes arrive",
     "silent": "The store answers no put",
+    "go_on_failing": "The store goes on failing",
     "finish": "The engine runs to the end",
     "read_back": "Each prompt is asked for again",
     "recall": "Prompt {blocks} is asked for again",
