@@ -26,16 +26,16 @@ NAMES = sorted(SHIPPED.keys() - {"naive"})  # that one is the suite's own exampl
 BROKEN: dict[str, dict[str, str]] = {
     "example": {
         "computes-on-right-bytes": "all ranks write the same file",
-        "engine-alive": "T33, T35",
+        "engine-alive": "T33, T34, T35",
         "load-errors-complete": "T33",
         "store-is-used": "T34",
         "stored-bytes-right": "T33",
     },
     "hf3fs": {
-        "blocks-held-during-dma": "T18",
+        "blocks-held-during-dma": "T18, T19",
         "bounded-pins": "T26",
         "engine-alive": "T18",
-        "load-errors-complete": "T17",
+        "load-errors-complete": "T17, T19",
         **({"stored-bytes-right": "T19"} if RELEASE < (0, 34) else {"store-is-used": "T25"}),
     },
     "lmcache": {"stored-bytes-right": "T29"},
