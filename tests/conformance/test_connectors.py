@@ -32,7 +32,7 @@ BROKEN: dict[str, dict[str, str]] = {
         "stored-bytes-right": "T33",
     },
     "hf3fs": {
-        "blocks-held-during-dma": "T18, T19",
+        "blocks-held-during-dma": "T18; on 0.32 also that a preemption does not wait for the copy of a save",
         "bounded-pins": "T26",
         "engine-alive": "T18",
         "load-errors-complete": "T17, T19",
