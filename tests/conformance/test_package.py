@@ -370,7 +370,7 @@ def test_extra_names_the_suite_at_its_version():
 
 
 def test_tested_releases_are_the_documented_ones():
-    assert f"tested with vLLM {loading.TESTED}" in (SUITE / "README.md").read_text()
+    assert f"tested with vLLM {loading.TESTED}" in (ROOT / "docs/reference/conformance.md").read_text()
 
 
 def test_the_wait_for_another_run_that_installs_has_a_limit(tmp_path, capsys):

@@ -1,4 +1,4 @@
-"""Held-out past bugs of vLLM's store connectors. Do not read this file while you improve the suite."""
+"""Held-out past bugs of vLLM's store connectors."""
 
 from tests.conformance.past_bugs.case import Case, rewrite
 from tests.conformance.past_bugs.fixes.stores import asserts_in, driven, mooncake, multi, store_and_forget, vllm_class

@@ -1,0 +1,1 @@
+"""The connector that the commands of conformance/README.md name."""
