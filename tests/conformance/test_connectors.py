@@ -1,10 +1,11 @@
 """The shipped targets: each brings a hit, each of its broken properties has an explanation, and no connector is forgotten.
 
-A test is skipped if its target needs a newer vLLM, or LMCache. The skip's message has the remedy.
+The nightly tests run each target on the newest vLLM that it supports, with the packages that it needs.
 """
 
 import ast
 import importlib.util
+import json
 import os
 import pkgutil
 import re
@@ -18,8 +19,8 @@ from kvledger_conformance import connectors
 from kvledger_conformance.connectors import NOT_TESTED, SHIPPED, needs
 from kvledger_conformance.engine.compat import RELEASE
 from kvledger_conformance.suite import targets, verdicts
-from kvledger_conformance.suite.scenarios import SCENARIOS
 from kvledger_conformance.usage import UsageError
+from tests.conformance.environments import LMCACHE_IMPORTS, python_with, variables_with
 
 ROOT = Path(__file__).resolve().parents[2]
 NAMES = sorted(SHIPPED.keys() - {"naive"})  # that one is the suite's own example
@@ -36,7 +37,7 @@ BROKEN: dict[str, dict[str, str]] = {
         "bounded-pins": "T26",
         "engine-alive": "T18",
         "load-errors-complete": "T17, T19",
-        **({"stored-bytes-right": "T19"} if RELEASE < (0, 34) else {"store-is-used": "T25"}),
+        "store-is-used": "T25",
     },
     "lmcache": {"stored-bytes-right": "T29"},
     "lmcache-mp": {"blocks-held-during-dma": "T31", "bounded-pins": "T32", "engine-alive": "T31"},
@@ -47,6 +48,8 @@ BROKEN: dict[str, dict[str, str]] = {
     "umbp": {"engine-alive": "T27"},
 }
 """For each target: the properties that it breaks, and why. The ids are those of docs/internals/found.md."""
+LMCACHE = {"lmcache": "0.5.7.post1", "lmcache-mp": "0.5.7.post1", "lmcache-v1": "0.5.6"}
+"""No release of LMCache runs on vLLM 0.36 yet (T30)."""
 SCRIPTS = [
     ("example", "example_connector.py long", 3),
     ("example", "example_connector.py lost", 3),
@@ -59,6 +62,14 @@ SCRIPTS = [
     ("umbp", "silent_store.py umbp", 2),
 ]
 """The target of each script in docs/internals/upstream, its command, and how many bugs it sees."""
+
+
+def run_for(name, *arguments, folder):
+    """A Python with all that a target needs."""
+    python = python_with("0.32.0" if name in LMCACHE else "0.36.0")
+    packages = (f"lmcache=={LMCACHE[name]}", *LMCACHE_IMPORTS) if name in LMCACHE else ()
+    options = {"cwd": folder, "env": variables_with(packages), "timeout": 800}
+    return subprocess.run([python, *arguments], stdout=subprocess.PIPE, text=True, check=False, **options)
 
 
 def shipped(name: str) -> targets.Target:
@@ -80,12 +91,13 @@ def test_the_control_holds(name):
 
 @pytest.mark.deep
 @pytest.mark.parametrize("name", NAMES)
-def test_only_the_explained_properties_are_broken(name):
-    target = verdicts.control(shipped(name)).target
-    judged = {scenario.name: verdicts.judge(target, scenario, reuse_ids="never") for scenario in SCENARIOS}
-    assert not {title: str(verdict) for title, verdict in judged.items() if verdict.is_error}
-    broken = {verdict.violation.name: title for title, verdict in judged.items() if verdict.violation is not None}
-    assert broken.keys() == BROKEN[name].keys(), broken
+def test_only_the_explained_properties_are_broken(name, tmp_path):
+    options = ["--machines", "none", "--no-shrink", "--reuse-ids", "never", "--json", "result.json", "--log", "log"]
+    said = run_for(name, "-m", "kvledger_conformance", "--target", name, *options, folder=tmp_path).stdout
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert (result["control"], result["errors"]) == ("holds", [])
+    assert {found["property"] for found in result["violations"]} == BROKEN[name].keys(), said
+    assert len(result["scenarios"]) >= 60
 
 
 def test_each_explanation_is_on_the_page_of_found_bugs():
@@ -97,18 +109,8 @@ def test_each_explanation_is_on_the_page_of_found_bugs():
 @pytest.mark.deep
 @pytest.mark.parametrize(("name", "command", "bugs"), SCRIPTS)
 def test_a_real_engine_shows_the_bugs(name, command, bugs):
-    shipped(name)
-    path = os.pathsep.join(filter(None, [str(ROOT / "conformance"), os.environ.get("PYTHONPATH")]))
-    said = subprocess.run(
-        [sys.executable, *command.split()],
-        cwd=ROOT / "docs/internals/upstream",
-        env={**os.environ, "PYTHONPATH": path},
-        stdout=subprocess.PIPE,
-        text=True,
-        check=True,
-        timeout=600,
-    ).stdout
-    assert said.count(": seen: ") == bugs, said
+    done = run_for(name, *command.split(), folder=ROOT / "docs/internals/upstream")
+    assert (done.returncode, done.stdout.count(": seen: ")) == (0, bugs), done.stdout
 
 
 def class_of(name: str) -> str:

@@ -197,7 +197,8 @@ def test_a_hang_names_the_line_of_the_connector(monkeypatch):
 
 def test_scenarios_keep_to_the_rule_for_ids(run):
     only = ("the id of a finished request",)
-    assert run("offloading-connector", only=only)[0] == cli.EXIT_BROKEN
+    status, text, _ = run("offloading-connector", only=only)
+    assert (status, "use --reuse-ids never" in text) == (cli.EXIT_BROKEN, True)
     assert run("offloading-connector", "--reuse-ids", "never", only=only)[0] == cli.EXIT_HOLDS
 
 

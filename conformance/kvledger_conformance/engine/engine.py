@@ -180,6 +180,9 @@ class Engine:
         """Blocks of every request that has some, of all cache groups."""
         return {r: [b for table in tables for b in table if b] for r, tables in self.tables_by_group().items()}
 
+    def free_blocks(self) -> set[int]:
+        return {block.block_id for block in self.pool.blocks if not block.ref_cnt and not block.is_null}
+
     def live_blocks(self) -> set[int]:
         """Blocks of the requests that have not ended."""
         requests = self.scheduler.requests

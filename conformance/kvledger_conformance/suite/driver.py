@@ -30,6 +30,8 @@ from kvledger_conformance.suite.hangs import LOOK_S as LOOK_S
 from kvledger_conformance.suite.hangs import HangError as HangError
 from kvledger_conformance.suite.hangs import bounded as bounded
 from kvledger_conformance.suite.timeline import Watch
+from kvledger_conformance.suite.traffic import TRAFFIC, Traffic
+from kvledger_conformance.suite.traffic import TRAFFIC_STEPS as TRAFFIC_STEPS
 
 IDLE_STEPS = 40
 """Steps in a row that schedule nothing before an engine whose store answers counts as stuck; the quarantine of the
@@ -51,10 +53,8 @@ SILENT_STEPS = 60
 """Steps within which requests must finish although the store says nothing."""
 HANG_S = 6.0
 """Seconds after which a call into the connector counts as never returning."""
-TRAFFIC = "other traffic"
-"""How the ids of the suite's own requests begin, which overwrite free blocks."""
-TRAFFIC_STEPS = 6
 LOOKUP_STEPS = 6
+"""Steps within which a lookup that hits has led to a load."""
 NO_MOONCAKE = "only a Mooncake client fails in this way"
 NOT_INTERCEPTED = 'the suite cannot reach the store\'s "{}" call (name it with setup.intercept in a target)'
 NO_CLOCK = "the connector does not follow the suite's clock (use setup.follow_clock in a target)"
@@ -76,6 +76,7 @@ class Driver:
         self.script: Script = []
         self._story: list[str] = []
         self._watch = Watch(engine)
+        self._traffic = Traffic(engine, self.do_step)
         engine.note = self.note
         self._failing_loads = False
         self._refused_reset = False
@@ -272,11 +273,7 @@ class Driver:
 
     def do_crowd(self, count: int) -> None:
         """Requests with long, new prompts come and go. A small store must evict for them."""
-        shape = self.engine.shape
-        for _ in range(count):
-            blocks = min(shape.max_model_len - 2, self.engine.pool.get_num_free_blocks() // 2 * shape.block_size)
-            if blocks < shape.block_size or not self._pass_through(blocks // shape.block_size * shape.block_size + 1):
-                return
+        self._traffic.crowd(count)
 
     def do_preempt(self) -> None:
         """The next steps find no free block for running requests, until vLLM preempts one by its own rules."""
@@ -297,8 +294,8 @@ class Driver:
         With `first`, the traffic comes before preempted requests, as if it had a higher priority.
         """
         if not self._target.uses_store and (self.engine.busy or self.world.moving()):
-            with self._waiting_aside() if first else nullcontext():
-                self._send_traffic()
+            with self._traffic.first() if first else nullcontext():
+                self._traffic.take_free_blocks()
             return
         self.engine.catch_up()  # other traffic's forwards run behind those that are launched
         pool = self.engine.pool
@@ -315,47 +312,7 @@ class Driver:
 
     def do_uncache(self) -> None:
         """The local cache forgets its free blocks at once. Unlike `forget`, this takes no step and changes no byte."""
-        pool = self.engine.pool
-        pool.evict_blocks({block.block_id for block in pool.blocks if not block.ref_cnt and not block.is_null})
-
-    @contextmanager
-    def _waiting_aside(self) -> Iterator[None]:
-        queue = self.engine.scheduler.waiting
-        aside = [request for request in queue if request.status is RequestStatus.PREEMPTED]
-        queue.remove_requests(aside)
-        yield
-        for request in reversed(aside):
-            queue.prepend_request(request)
-
-    def _send_traffic(self) -> None:
-        """Real requests take the free blocks, because a connector may end a copy when it sees that its block is reused."""
-        engine, shape = self.engine, self.engine.shape
-        free = {
-            b.block_id: engine.incarnation.get(b.block_id)
-            for b in engine.pool.blocks
-            if not b.ref_cnt and not b.is_null
-        }
-        most = max(1, min(shape.max_model_len - 1, shape.max_num_batched_tokens) // shape.block_size)
-        for _ in free:
-            left = [
-                b for b, was in free.items() if engine.incarnation.get(b) == was and not engine.pool.blocks[b].ref_cnt
-            ]
-            if not left:
-                return
-            if not self._pass_through(shape.block_size * min(most, len(left))):
-                return
-
-    def _pass_through(self, tokens: int) -> bool:
-        """A request of other traffic; whether it has ended in time. If not, it is aborted."""
-        number = len(self.engine.requests)
-        request = self.engine.add(f"{TRAFFIC} {number}", [1000 + number] * tokens, 1)
-        for _ in range(TRAFFIC_STEPS):
-            if not request.is_finished():
-                self.do_step()
-        if request.is_finished():
-            return True
-        self.do_abort(request.request_id)
-        return False
+        self.engine.pool.evict_blocks(self.engine.free_blocks())
 
     def do_reset(self, running: bool = False, connector: bool = False) -> None:
         """`reset_prefix_cache`. With `running`, running requests are preempted and may resume in the next schedule."""
@@ -519,7 +476,9 @@ class Driver:
         retries = any(t.operation == "get" and t.failed for t in self.world.transfers[before:])
         waiting = [name for name, r in self.engine.requests.items() if not (r.is_finished() or r.num_output_tokens)]
         if retries and waiting:
-            what = f"{waiting[0]} still waits after {SILENT_STEPS} steps, and the connector still repeats a get that fails"
+            what = (
+                f"{waiting[0]} still waits after {SILENT_STEPS} steps, and the connector still repeats a get that fails"
+            )
             self.engine.breach("bounded-retries", what)
 
     def do_finish(self) -> None:

@@ -12,6 +12,7 @@ WIDEST = 120
 NEEDS_CHECKSUM = (
     "wrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
 )
+REUSED_ID = "A story uses a request id twice. vLLM makes ids unique by default; to rely on that, use --reuse-ids never."
 
 
 def stories(result: Result) -> list[str]:
@@ -53,12 +54,19 @@ def _wrapped(text: str, indent: str = "    ") -> str:
 
 def _remarks(result: Result, known: Collection[str]) -> list[str]:
     remarks = [NEEDS_CHECKSUM] if "wrong-objects-refused" in result.broken else []
+    if any(map(_reuses_an_id, _new(result))):
+        remarks.append(REUSED_ID)
     if result.control != verdicts.HOLDS:
         remarks.append(f"The control (store a prompt, and load it again) has failed: {result.control}")
     passing = {one[key] for one in result.scenarios if one["broke"] is None for key in ("id", "name")}
     if mended := sorted(passing.intersection(known)):
         remarks.append(f"These known failures hold now, so remove them from the file: {', '.join(mended)}.")
     return remarks
+
+
+def _reuses_an_id(finding: Finding) -> bool:
+    names = [action["name"] for action in finding.script if action["do"] == "add"]
+    return finding.shape["reuse_ids"] != "never" and len(set(names)) < len(names)
 
 
 def _counts(result: Result) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """A merged fix. Either `take_back` undoes it in memory, or `releases` names a release before it and one after it.
+    """A merged fix, and how to undo it in memory.
 
     A module of cases imports neither vLLM nor a connector at its top, because cases need different environments.
     """
@@ -27,9 +27,8 @@ class Case:
     """Returns the `Target`."""
     confirm: Callable[[Any], bool]
     """Whether a target shows the bug. It is written for this bug, and uses none of the suite's scenarios."""
-    take_back: Callable[[Any], None] | None = None
+    take_back: Callable[[Any], None]
     """Gets the `Setup` of each engine."""
-    releases: tuple[str, str] | None = None
     requirements: tuple[str, ...] = ()
     """What both sides need besides. pip installs it without its dependencies."""
     held_out: bool = False
@@ -38,7 +37,7 @@ class Case:
     def side(self, *, fixed: bool) -> Any:
         """The target with the fix, or with the bug."""
         base = self.target()
-        if fixed or self.take_back is None:
+        if fixed:
             return base
 
         def prepare(setup):
@@ -47,10 +46,6 @@ class Case:
             return extra
 
         return dataclasses.replace(base, prepare=prepare)
-
-    def packages(self, *, fixed: bool) -> tuple[str, ...]:
-        """What pip must install for one side."""
-        return (*self.requirements, *([self.releases[fixed]] if self.releases else []))
 
 
 def rewrite(setup: Any, owner: Any, name: str, old: str, new: str) -> None:

@@ -1,18 +1,13 @@
-"""Run the suite on a case with its bug and with its fix, each in the environment that it needs."""
+"""Run the suite on a case with its bug and with its fix, in the environment that the case needs."""
 
-import hashlib
 import json
-import os
 import subprocess
-import sys
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger_conformance.suite import overlay, venvs
+from tests.conformance.environments import CACHE, python_with, variables_with
 
-ROOT = Path(__file__).parents[3]
-CACHE = ROOT / ".cache" / "past-bugs"
 TIMEOUT_S = 1200
 
 
@@ -28,12 +23,8 @@ class Outcome:
 
 
 def measure(case):
-    bug, fixed = f"{case.id}:bug", f"{case.id}:fixed"
-    if case.releases:
-        sides = _run(case, case.packages(fixed=False), bug) | _run(case, case.packages(fixed=True), fixed)
-    else:
-        sides = _run(case, case.requirements, fixed, bug)
-    before, after = sides[bug], sides[fixed]
+    sides = _run(case)
+    before, after = sides["bug"], sides["fixed"]
     return Outcome(
         confirmed=before["has_bug"] and not after["has_bug"],
         found_by={name: broke for name, broke in before["broken"].items() if name not in after["broken"]},
@@ -42,35 +33,16 @@ def measure(case):
     )
 
 
-def _run(case, packages, *sides):
-    python = _python(case.vllm)
-    paths = [*(_installed(one) for one in packages), *venvs.own_paths(), ROOT]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONHASHSEED": "0"}
+def _run(case):
+    python, environment = python_with(case.vllm), variables_with(case.requirements)
     CACHE.mkdir(parents=True, exist_ok=True)
-    log = CACHE / f"{sides[0].replace(':', '-') if case.releases else case.id}.log"
+    log = CACHE / f"{case.id}.log"
     with tempfile.TemporaryDirectory() as folder, log.open("w") as output:
         result = Path(folder, "result.json")
-        command = [python, "-m", f"{__package__}.side", result, *sides]
+        command = [python, "-m", f"{__package__}.side", result, case.id]
         subprocess.run(
             command, env=environment, cwd=folder, stdout=output, stderr=output, timeout=TIMEOUT_S, check=False
         )
         if not result.exists():
             raise RuntimeError(f"{case.id} did not run to its end; see {log}")
         return json.loads(result.read_text())
-
-
-def _python(release):
-    if release == overlay.BASE and overlay.has_base():
-        return Path(sys.executable)
-    return overlay.python_for(release, venvs.default_root())
-
-
-def _installed(requirement):
-    """A folder with only this package."""
-    folder = CACHE / hashlib.sha256(requirement.encode()).hexdigest()[:12]
-    with venvs.locked(CACHE):
-        if not folder.exists() and not venvs.pip(
-            Path(sys.executable), "install", "--no-deps", "--target", str(folder), requirement
-        ):
-            raise RuntimeError(f"pip could not install {requirement}")
-    return folder

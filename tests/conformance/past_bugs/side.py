@@ -1,4 +1,4 @@
-"""Run sides of cases in this interpreter: `python -m tests.conformance.past_bugs.side RESULT ID:bug ID:fixed`."""
+"""Run both sides of a case in this interpreter: `python -m tests.conformance.past_bugs.side RESULT ID`."""
 
 import json
 import os
@@ -19,14 +19,11 @@ def examine(case, *, fixed):
     has_bug = bool(case.confirm(target))
     result = runner.run(target, "dev", say=print, chosen=(), reuse_ids="never", shrink=False)
     broken = {finding.found_by: finding.property for finding in result.findings}
-    return {"has_bug": has_bug, "broken": broken, "verdicts": len(result.scenarios), "errors": result.errors}
+    return {"has_bug": has_bug, "broken": broken, "errors": result.errors}
 
 
-def main(path, *sides):
-    results = {}
-    for side in sides:
-        name, _, which = side.partition(":")
-        results[side] = examine(CASES[name], fixed=which == "fixed")
+def main(path, name):
+    results = {"fixed": examine(CASES[name], fixed=True), "bug": examine(CASES[name], fixed=False)}
     Path(path).write_text(json.dumps(results))
 
 

@@ -13,28 +13,19 @@ import textwrap
 import threading
 from types import SimpleNamespace
 
-LMCACHE = ("lmcache==0.5.7.post1", "aiofile==3.14.0", "aiofiles==25.1.0", "caio==1.0.2", "nvtx==0.2.17")
+from tests.conformance.environments import LMCACHE_IMPORTS
+
+LMCACHE = ("lmcache==0.5.7.post1", *LMCACHE_IMPORTS)
 PEGAFLOW = ("pegaflow-llm==0.25.1",)
 
 
 def lmcache():
-    """The shipped target for LMCache, with a way to empty its store, and without threads that outlive an engine."""
+    """The shipped target for LMCache, with a way to empty its store."""
     base = importlib.import_module("kvledger_conformance.connectors.lmcache").in_memory
 
     def prepare(setup):
-        extra, adapter = base.prepare(setup), lmcache_adapter()
         setup.lose = empty_lmcache
-        # The suite looks at every thread in every step, so threads that add up slow it down until it stops.
-        setup.patch(adapter.VllmServiceFactory, "maybe_create_offload_server", lambda _: None)
-        setup.patch(adapter.VllmServiceFactory, "maybe_create_health_monitor", lambda *_, **__: None)
-        setup.patch(getattr(importlib.import_module(base.module), base.class_name), "shutdown", end_lookups)
-        return extra
-
-    def end_lookups(connector):
-        if client := connector._lmcache_engine.lookup_client:
-            client.close()
-        if server := connector._lmcache_engine.lookup_server:
-            threading.Thread(target=server.close, daemon=True).start()  # it waits up to a second for its thread
+        return base.prepare(setup)
 
     return dataclasses.replace(base, prepare=prepare)
 

@@ -1,6 +1,7 @@
 """Held-out past bugs of vLLM's store connectors."""
 
 from tests.conformance.past_bugs.case import Case, rewrite
+from tests.conformance.past_bugs.fixes.outside_targets import LMCACHE
 from tests.conformance.past_bugs.fixes.stores import asserts_in, driven, mooncake, multi, store_and_forget, vllm_class
 
 # -- #54643 ----------------------------------------------------------------
@@ -43,8 +44,6 @@ def hit_survives_a_reset(target):
 
 
 # -- #46865 ----------------------------------------------------------------
-
-LMCACHE = ("lmcache==0.5.7.post1", "aiofile==3.14.0", "aiofiles==25.1.0", "caio==1.0.2", "nvtx==0.2.17")
 
 
 def multi_over_lmcache():
