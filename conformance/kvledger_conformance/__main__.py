@@ -200,6 +200,7 @@ def _scenarios(_arguments: argparse.Namespace) -> int:
 
 def _run(arguments: argparse.Namespace) -> int:
     os.environ.setdefault("VLLM_LOGGING_LEVEL", "INFO")
+    logging.getLogger("kvledger").setLevel(logging.NOTSET)  # the other commands have no log, and silence it
     verbose = arguments.verbose or bool(arguments.scenario)
     with screen.opened(arguments.log, verbose=verbose) as terminal:
         result, known = _checked(arguments, terminal)

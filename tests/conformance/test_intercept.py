@@ -10,7 +10,8 @@ import pytest
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite import runner
+from kvledger_conformance.suite import runner, verdicts
+from kvledger_conformance.suite.driver import driving
 from kvledger_conformance.testing import Setup
 from tests.conformance import strangers
 from tests.conformance.test_hazards import judged
@@ -128,3 +129,14 @@ def test_a_right_connector_with_its_own_store_gets_a_verdict_on_most_scenarios()
     assert result.errors == []
     assert len(result.scenarios) >= 60
     assert result.machines[0]["by_action"]["fault"] > 0
+
+
+def test_a_finding_of_0_8_holds_the_copy_although_its_target_now_intercepts_the_put():
+    def reached(**named):
+        with driving(verdicts.control(strangers.with_own_store).target, Shape()) as driver:
+            driver.do("hold", rank=0, operation="put", **named)
+            driver.do("add", name="a", blocks="a", tail=1, tokens=4)
+            driver.do("step")
+            return [transfer.operation for transfer in driver.world.held()]
+
+    assert (reached(), reached(call=True)) == (["copy_out"], ["put"])

@@ -349,19 +349,23 @@ class Driver:
         """Whether the suite can hold and fail this call of the connector's store."""
         return self._target.uses_store or operation in self.world.intercepted
 
-    def _gated(self, operation: str) -> set[str]:
+    def _gated(self, operation: str, *, call: bool) -> set[str]:
         """What waits if a script holds an operation. In place of a call that the suite cannot reach, its copy waits."""
         if operation == "save":
-            return {"copy_out"} | (set() if self._target.copies_out else self._gated("put"))
-        return {operation if self._reaches(operation) else COPY_OF.get(operation, operation)}
+            return {"copy_out"} | (set() if self._target.copies_out else self._gated("put", call=True))
+        reached = self._reaches(operation) if call else self._target.uses_store
+        return {operation if reached else COPY_OF.get(operation, operation)}
 
-    def do_hold(self, rank: int, operation: str, phase: str = "before") -> None:
-        """Calls of this rank wait at a gate. "save" stands for whatever reads the blocks: a put, or a copy before it."""
+    def do_hold(self, rank: int, operation: str, phase: str = "before", call: bool = False) -> None:
+        """Calls of this rank wait at a gate. "save" stands for whatever reads the blocks: a put, or a copy before it.
+
+        Only with `call` does an intercepted call wait. The findings of 0.8 lack it, because their copies waited.
+        """
         named = "put" if operation == "save" else operation
         require(named in self._target.holds, f"the suite cannot hold {operation} for this connector")
         if not self._target.uses_store:
             phase = phase.replace("during", "before")
-        gates = {(f"rank{rank}", one, phase) for one in self._gated(operation)}
+        gates = {(f"rank{rank}", one, phase) for one in self._gated(operation, call=call)}
         require(rank < self.engine.shape.ranks and gates - self.world.gates, "held already")
         for gate in gates:
             self.world.hold(*gate)
@@ -370,7 +374,8 @@ class Driver:
         """Open gates: of one rank, one operation, or all."""
         client = None if rank is None else f"rank{rank}"
         operations = {gate[1] for gate in self.world.gates if client in (None, gate[0])}
-        operations &= operations if operation is None else self._gated(operation)
+        if operation is not None:
+            operations &= self._gated(operation, call=True) | self._gated(operation, call=False)
         require(operations, "nothing is held")
         for one in [None] if operation is None else operations:
             self.world.release(client, one)

@@ -234,7 +234,7 @@ class Stores(Requests):
 
     uncache = Act("uncache", "stored")
     let_one_pass = Act("let_one_pass", "gates", newest=st.booleans())
-    hold_put = Act("hold", rank=RANKS, operation="put", phase=PHASES)
+    hold_put = Act("hold", rank=RANKS, operation="put", phase=PHASES, call=True)
     open_put = Act("open", "gates", rank=RANKS, operation="put")
     hold_copy = Act("hold", rank=RANKS, operation="copy_out", phase=ENDS)
     open_copy = Act("open", "gates", rank=RANKS, operation="copy_out")
@@ -245,7 +245,7 @@ class Loads(Requests):
     """Hits, held loads, aborted loads, failed loads, evictions."""
 
     warm = True
-    hold_get = Act("hold", rank=RANKS, operation="get", phase=PHASES)
+    hold_get = Act("hold", rank=RANKS, operation="get", phase=PHASES, call=True)
     open_get = Act("open", "gates", rank=RANKS, operation="get")
     hold_copy = Act("hold", rank=RANKS, operation="copy_in", phase=ENDS)
     open_copy = Act("open", "gates", rank=RANKS, operation="copy_in")
@@ -276,7 +276,7 @@ class Resets(Requests):
 
     reset = Act("reset", "stored", running=st.booleans())
     new_weights = Act("new_weights", "idle")
-    hold_put = Act("hold", rank=RANKS, operation="put")
+    hold_put = Act("hold", rank=RANKS, operation="put", call=True)
     open_put = Act("open", "gates", rank=RANKS, operation="put")
 
 
@@ -285,7 +285,7 @@ class Damage(Requests):
 
     warm = True
     damage = Act("damage", "stored", kind=KINDS, index=OBJECTS, other=BITS)
-    hold_get = Act("hold", rank=RANKS, operation="get", phase=PHASES)
+    hold_get = Act("hold", rank=RANKS, operation="get", phase=PHASES, call=True)
     open_get = Act("open", "gates", rank=RANKS, operation="get")
     abort = Act("abort", "work", name=NAMES, during=st.booleans())
 
@@ -358,7 +358,7 @@ class Whole(Everything):
     @rule(seed=SEEDS, rank=RANKS, phase=PHASES)
     def hang_under_load(self, seed: int, rank: int, phase: str) -> None:
         """Single rules seldom let a request wait until a time limit ends its load."""
-        self.act("hold", rank=rank, operation="get", phase=phase)
+        self.act("hold", rank=rank, operation="get", phase=phase, call=True)
         self.act("forget")
         self.clients(seed, 3)
         self.act("steps", count=workloads.HANG_STEPS)

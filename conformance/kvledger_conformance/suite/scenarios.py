@@ -18,7 +18,7 @@ from kvledger_conformance.suite.driver import Driver, Script
 
 TOLD = Path(__file__).with_name("scenarios.txt")
 VERBS = {name.removeprefix("do_"): partial(do, None) for name, do in vars(Driver).items() if name.startswith("do_")}
-SMALL = {"add": {"tail": "1", "tokens": "2"}}
+SMALL = {"add": {"tail": "1", "tokens": "2"}, "hold": {"call": "True"}}
 """What an action has unless it says otherwise."""
 
 

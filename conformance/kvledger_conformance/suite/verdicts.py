@@ -80,13 +80,13 @@ def control(target: Target) -> Control:
     try:
         with driving(unknown, Shape(), CONTROL_PAST) as driver:
             verdict, engine = _bring_a_hit(driver), driver.engine
+        watch.share_threads()
         if verdict.holds and (engine.loaded.get("a") or _remembers(unknown)):
             verdict = Verdict(
                 why="the store is not empty when an engine starts; give each engine its own, as in {folder}"
             )
     except Exception as error:  # noqa: BLE001 - `failed` says whose it is
         return Control(target, failed(error))
-    watch.share_threads()
     if not verdict.holds:
         return Control(target, verdict, tuple(engine.replaced))
     seen = {
