@@ -165,8 +165,9 @@ class Driver:
             state = _state(transfer)
             if before.get(transfer.number) == state or transfer.client == "lookup":
                 continue
-            if transfer.operation in COPIES and transfer.number not in before and not transfer.in_call:
-                continue  # the connector's own copies are told when they were held
+            is_own = transfer.operation in COPIES or transfer.operation in self.world.intercepted
+            if is_own and transfer.number not in before and not (transfer.in_call or transfer.fault):
+                continue  # the connector's own copies and calls are many, and told only if they were held or have failed
             blocks = sorted(transfer.blocks)
             where = f" blocks {blocks}" if blocks else ""
             fault = f" [{transfer.fault}]" if transfer.fault and transfer.number not in before else ""
@@ -342,6 +343,13 @@ class Driver:
         require(not self.engine.busy, "only between requests")
         if self._reset(running=True, connector=True):
             self.engine.weights += 1
+
+    def do_reset_again(self) -> None:
+        """The engine goes idle, and is reset as by an earlier `new_weights`. A refusal shows a pin that nobody gives back."""
+        require(self.engine.weights, "no earlier reset has succeeded")
+        self.do_finish()
+        if not self._reset(running=True, connector=True):
+            self.engine.breach("goes-idle", "the engine is idle, and refuses a reset that it has accepted before")
 
     # -- the store ---------------------------------------------------------
 
@@ -538,6 +546,7 @@ class Driver:
         """A prompt that was computed while the store worked comes out of the store, the local cache having forgotten it."""
         require(not self.engine.busy, "only between requests")
         require(not self.world.faults and not self.world.gates, "the store does not work")
+        self._check_references()
         require(not self._refused_reset, "vLLM kept blocks from before the reset, which nobody may store")
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
         self.do_forget()
@@ -593,10 +602,13 @@ class Driver:
         left = ", ".join(f"{r.request_id} {r.status.name}" for r in requests)
         return left or "no request, but the connector has work pending"
 
-    def _check_idle(self) -> None:
+    def _check_references(self) -> None:
         held = {b.block_id: b.ref_cnt for b in self.engine.pool.blocks if b.ref_cnt and not b.is_null}
         if held:
             self.engine.breach("goes-idle", f"the engine is idle while references are held: {held}")
+
+    def _check_idle(self) -> None:
+        self._check_references()
         lost = [r for r, w in self.engine.loads.items() if w.waiting]
         if lost:
             self.engine.breach("one-completion-per-load", f"loads never reported: {lost}")

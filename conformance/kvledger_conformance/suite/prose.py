@@ -69,6 +69,7 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
     "uncache": "vLLM's own cache forgets its free blocks",
     "reset": _reset,
     "new_weights": "All caches are reset, and the weights change",
+    "reset_again": "The engine runs to the end, and all caches are reset",
     "hold": lambda action: f"Each {CALLS[action['operation']]} of rank {action['rank']} is paused",
     "open": "The pause ends",
     "let_pass": "The paused transfers go on, and later ones are paused again",
