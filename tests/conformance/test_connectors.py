@@ -40,7 +40,12 @@ BROKEN: dict[str, dict[str, str]] = {
         "store-is-used": "T25",
     },
     "lmcache": {"stored-bytes-right": "T29"},
-    "lmcache-mp": {"blocks-held-during-dma": "T31", "bounded-pins": "T32", "engine-alive": "T31"},
+    "lmcache-mp": {
+        "blocks-held-during-dma": "T31",
+        "bounded-pins": "T32",
+        "engine-alive": "T31",
+        "one-completion-per-load": "T31",
+    },
     "lmcache-v1": {"stored-bytes-right": "T29"},
     "multi": {},
     "offloading-tiers": {"nothing-stale-after-reset": "T28"},
