@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.properties import PROPERTIES, WRONG_KV, Violation
-from kvledger_conformance.suite import machines, shrinking, targets, verdicts
+from kvledger_conformance.suite import hazards, machines, shrinking, targets, verdicts
 from kvledger_conformance.suite.driver import NO_MOONCAKE, driving
 from kvledger_conformance.suite.result import Finding, Result, shortest
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
@@ -64,6 +64,8 @@ def run(
         result.hints += [verdicts.NO_EVENT] if target.late_forwards is not False else []
     result.seconds = round(time.monotonic() - begin, 1)
     reasons = {name: _why_not_checked(name, result) for name in PROPERTIES if name not in result.broken}
+    if target.refine is None and control.verdict.holds:
+        reasons["refines-the-model"] = hazards.NO_MODEL
     result.why_not_checked = {name: why for name, why in reasons.items() if why}
     result.not_checked = list(result.why_not_checked)
     return result
