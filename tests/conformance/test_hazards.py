@@ -8,6 +8,7 @@ import pytest
 
 from conformance.refinement.twins.patches import PATCHES
 from kvledger_conformance.engine import compat, watch
+from kvledger_conformance.properties import Violation
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import driver, machines, runner, shrinking, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
@@ -103,6 +104,18 @@ def test_a_reported_load_that_vllm_goes_on_using_is_not_the_connectors_fault():
 @pytest.mark.parametrize("scenario", ["fault/aborted-in-step", "load/objects-lost"])
 def test_a_load_that_is_reported_late_stays_the_connectors_fault(scenario):
     assert judged(strangers.of(strangers.ReportsAStepLate), scenario).violation is not None
+
+
+def test_other_wrong_bytes_in_the_block_of_a_reported_load_stay_the_connectors_fault():
+    with driver.driving(strangers.of(strangers.LoadsInItsStep), compat.Shape()) as run:
+        run.run([*verdicts.CONTROL[:2], {"do": "forget"}, {"do": "lose"}])
+        run.do("add", name="b", blocks="abc", tail=2, tokens=8)
+        run.do("steps", count=3)
+        assert run.engine.heard_of_a_failed_load
+        run.engine.ranks[0].cells[0, 0][run.engine.tables()["b"][0]] = 7
+        with pytest.raises(Violation) as breach:
+            run.do("step")
+    assert breach.value.vllm_bug == ""
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # how its threads are ended
