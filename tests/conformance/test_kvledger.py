@@ -98,9 +98,10 @@ def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
     monkeypatch.setattr(StagedSave, "_copy_some", release_early)
     monkeypatch.setattr(RankLedger, "check_pinned", lambda _self, _job_id: None)  # kvledger's own check comes first
     (scenario,) = (s for s in SCENARIOS if s.name == "a store job of several staging slots")
-    violation = replay(targets.KVLEDGER, scenario.shape, scenario.script)
-    assert violation is not None
-    assert violation.name == scenario.breaks
+    for past, name in ((frozenset(), "blocks-held-during-dma"), (scenario.past, scenario.breaks)):
+        violation = replay(targets.KVLEDGER, scenario.shape, scenario.script, past=past)
+        assert violation is not None
+        assert violation.name == name
 
 
 def test_machines_reach_what_they_are_for():

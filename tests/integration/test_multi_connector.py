@@ -18,6 +18,7 @@ from tests.support.live import FaultyConnector
 from tests.support.releases import since
 
 PROMPT = list(range(100, 123))
+OF_A_PRODUCER = [one for one in SCENARIOS if one.id.startswith("async/producer-")]
 NO_LOOKUPS = {"enable_lookup": False}
 
 
@@ -42,7 +43,7 @@ def as_child(alone, role):
 
 @pytest.mark.parametrize("target", ["kvledger", "kvledger-direct"])
 @pytest.mark.parametrize("outer_role", ["kv_producer", "kv_both"])
-@pytest.mark.parametrize("scenario", [one for one in SCENARIOS if one.source == "W-03"], ids=["stopped", "aborted"])
+@pytest.mark.parametrize("scenario", OF_A_PRODUCER, ids=["stopped", "aborted"])
 def test_a_producer_loads_right_kv_while_an_ended_request_has_a_step_in_flight(target, outer_role, scenario):
     shape = dataclasses.replace(scenario.shape, role=outer_role)
     with driving(as_child(targets.find(target), "kv_producer"), shape) as driver:

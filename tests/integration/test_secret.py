@@ -176,6 +176,7 @@ class TestRefusals:
     ):
         monkeypatch.setattr(RanksDiffer, "of_ranks", write_secrets(tmp_path / "ranks", *of_ranks) if of_ranks else None)
         before = set(list_keys(store.metrics_port))
+        monkeypatch.setattr("kvledger_conformance.engine.build._shake_hands", lambda *_: None)  # made below
         # The namespace of MLA is the same with and without a secret, so only the secrets differ.
         engine = start(*of_scheduler, connector=RanksDiffer, latent=True)
         handshakes = {(0, 0): engine.ranks[0].connector.get_handshake_metadata()}

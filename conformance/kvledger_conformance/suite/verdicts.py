@@ -23,6 +23,9 @@ CONTROL_PAST = frozenset(
     {"blocks-held-during-dma", "no-write-under-dma", "references-exact", "one-completion-per-load"}
 )
 """A connector that breaks these properties can still bring a hit. The scenarios look for them."""
+ABOUT_LOADS = ("load-errors-complete", "one-completion-per-load", "bounded-retries", "computes-on-right-bytes")
+ABOUT_SAVES = ("stored-bytes-right", "blocks-held-during-dma")
+"""Only earlier programs import these two. `hazards.py` says what each property needs."""
 SUITE_ERROR = "an error of the suite"
 NO_EVENT = (
     "The connector recorded no CUDA event and never synchronized. If it does so only for GPU tensors, "
