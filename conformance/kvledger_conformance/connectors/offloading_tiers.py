@@ -52,7 +52,7 @@ class _Copy:
 
     def synchronize(self) -> None:
         self._forwards.synchronize()
-        if error := self._copy.exception():
+        if error := self._copy.exception(stream.HOLD_TIMEOUT_S):
             raise RuntimeError("the copy failed") from error  # as a device reports it
 
     make_compute_wait = synchronize  # the host waits in place of the next forward pass, which gives the same order

@@ -1,14 +1,13 @@
 """Four bugs of vLLM's HF3FS connector, on a real engine: a CPU, and a model of two layers with random weights.
 
-Run it with the conformance suite installed and conformance/examples on PYTHONPATH. The suite's target replaces the
-connector's GPU copy kernel, its CUDA streams and its HTTP hop. Each line of the output names a bug and says whether it is there.
+Run it beside real_engine.py, with the conformance suite installed and conformance/examples on PYTHONPATH.
+The suite's target replaces the connector's GPU copy kernel, its CUDA streams and its HTTP hop.
+Each line of the output names a bug and says whether it is there.
 """
 
 import contextlib
-import json
 import os
 import time
-from pathlib import Path
 
 os.environ |= {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
@@ -17,27 +16,12 @@ os.environ |= {
 }
 os.environ |= {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "VLLM_LOGGING_LEVEL": "CRITICAL"}
 
-import torch
 import vllm
-from safetensors.torch import save_file
+from real_engine import say, write_model
 from vllm_connectors import hf3fs
 
 from kvledger_conformance.engine import compat, cuda
 from kvledger_conformance.testing import Setup
-
-
-def write_model(folder: Path) -> None:
-    """Weights that are large enough for the answer to depend on the whole prompt."""
-    torch.manual_seed(0)
-    sizes = {"model.embed_tokens": (512, 1), "lm_head": (512, 4)}
-    norms = ["model.norm"]
-    for layer in ("model.layers.0", "model.layers.1"):
-        sizes |= {f"{layer}.self_attn.{name}_proj": (64, 5) for name in "qkvo"}
-        sizes |= {f"{layer}.mlp.{name}_proj": (64, 8) for name in ("gate", "up", "down")}
-        norms += [f"{layer}.input_layernorm", f"{layer}.post_attention_layernorm"]
-    weights = {f"{name}.weight": torch.randn(rows, 64) / divisor for name, (rows, divisor) in sizes.items()}
-    save_file(weights | {f"{name}.weight": torch.ones(64) for name in norms}, folder / "model.safetensors")
-    (folder / "config.json").write_text(json.dumps(compat.TINY_MODEL))
 
 
 def ask(prompts: list[list[int]], tokens: int = 6) -> list[tuple[int, list[int]]]:
@@ -57,10 +41,6 @@ def drain() -> None:
         time.sleep(0.05)
         llm.llm_engine.step()
     raise TimeoutError("the engine does not go idle")
-
-
-def say(bug: str, seen: bool, what: object) -> None:
-    print(f"vLLM {vllm.__version__}: {bug}: {'seen' if seen else 'not seen'}: {what}", flush=True)
 
 
 with contextlib.ExitStack() as stack:

@@ -64,7 +64,7 @@ class Engine:
         self, target: Target, extra: dict[str, Any] | None = None, policy: str = "recompute", **flags: Any
     ) -> None:
         self.setup = PlainSetup()
-        _write_model(self.setup.folder)
+        write_model(self.setup.folder)
         transfer = {
             "kv_connector": target.class_name,
             "kv_connector_module_path": target.module,
@@ -104,7 +104,7 @@ class Engine:
         return output.num_cached_tokens, list(output.outputs[0].token_ids)
 
 
-def _write_model(folder: Path) -> None:
+def write_model(folder: Path) -> None:
     """Weights that are large enough for the answer to depend on the whole prompt."""
     torch.manual_seed(0)
     sizes = {"model.embed_tokens": (512, 1), "lm_head": (512, 4)}
