@@ -17,46 +17,57 @@ CONSTANTS
   MaxEpoch     \* resets with new weights in one behaviour
 
 (* This stands before the variable `epoch`. After it, TLC 1.8 would warn about the field of that name. *)
-NoJob == [kind |-> "none", req |-> 0, gen |-> 0, epoch |-> 0, items |-> {}]
+NoJob == [kind |-> "none", request |-> 0, generation |-> 0, epoch |-> 0, items |-> {}]
 
 VARIABLES
   \* ---- core: vLLM's scheduler, block pool and step pipeline
-  rst, rp, rgen, full, tbl,    \* per request: status, prompt, generation, full blocks, block table
-  ref, cached,                 \* per block: reference count, hash in the prefix-cache index
-  preempted,                   \* ids that the next scheduler output lists as preempted
-  owed,                        \* the running request that schedule() is preempting others for, or 0
-  pipe,                        \* steps in flight, slot 1 is the oldest
-  calm,                        \* TRUE: no more arrivals, aborts, evictions, resets (liveness models)
-  epoch,                       \* weights version
+  status,              \* per request: whether it waits, loads or runs; "none" if the id is not in use
+  prompt,              \* per request: the hash of each of its blocks
+  currentGeneration,   \* per request: the number of its admission, which changes when it resumes or its id is reused
+  fullBlocks,          \* per request: how many of its blocks count as computed
+  blockTable,          \* per request: the blocks that it owns
+  refCount,            \* per block: its references; a block without one is free
+  cachedHash,          \* per block: its hash in the prefix cache
+  preempted,           \* the ids that the next scheduler output lists as preempted
+  makingRoomFor,       \* the running request that schedule() is preempting others for, or 0
+  pipeline,            \* the steps in flight; slot 1 has the oldest
+  calm,                \* TRUE: no more arrivals, aborts, evictions or resets (liveness models)
+  epoch,               \* the version of the weights
   \* ---- kvledger, scheduler side
-  trk,                         \* per request: its tracker
-  nextJob, job, led,           \* job ids; per job: the message as sent; the ledger entry
-  mark,                        \* per block: whether its bytes are confirmed, or which step promises them
-  known,                       \* hashes believed to be stored by every rank
-  nohit,                       \* per request: a load of it failed, so no hit is offered again
-  stalled,                     \* no report and no new job for stall_timeout_s
-  mute,                        \* what core has cached may be wrong: nothing is stored until a reset succeeds
+  tracker,             \* per request: which of its blocks are still to be stored, and the state of its load
+  nextJob,             \* the id of the next job
+  job,                 \* per job: the message that the ranks get
+  ledger,              \* per job: its pins, and the ranks that have reported
+  mark,                \* per block: whether its bytes are confirmed, or which step promises them
+  knownStored,         \* the hashes that every rank is believed to have stored
+  hitFailed,           \* per request: a load of it failed, so no hit is offered again
+  stalled,             \* there was no report and no new job for stall_timeout_s
+  mute,                \* what core has cached may be wrong: nothing is stored until a reset succeeds
   \* ---- ranks
-  hooked, polled, fwd,         \* per rank: slots of pipe told / whose reports were collected / computed
-  rk,                          \* per rank and job: life of the job
-  mem, dma,                    \* per rank and block: content; transfers of single blocks in flight
+  accepted,            \* per rank: how many steps of the pipeline it has accepted
+  polled,              \* per rank: for how many of them it has handed in its reports
+  forwarded,           \* per rank: of how many of them it has run the forward
+  rankJob,             \* per rank and job: the state of the job on that rank
+  memory,              \* per rank and block: the bytes in the KV cache
+  dma,                 \* the transfers of single blocks that are in flight
   \* ---- Mooncake
-  store                        \* per rank shard and key: the bytes that were put, or NoObj
+  store                \* per shard and key: the bytes that were put, or NoObj
 
-coreVars == <<rst, rp, rgen, full, tbl, ref, cached, preempted, owed, pipe, calm, epoch>>
-schedVars == <<trk, nextJob, job, led, mark, known, nohit, stalled, mute>>
-rankVars == <<hooked, polled, fwd, rk, mem, dma>>
-vars == <<coreVars, schedVars, rankVars, store>>
+requestVars == <<status, prompt, currentGeneration, fullBlocks, blockTable>>
+coreVars == <<requestVars, refCount, cachedHash, preempted, makingRoomFor, pipeline, calm, epoch>>
+schedulerVars == <<tracker, nextJob, job, ledger, mark, knownStored, hitFailed, stalled, mute>>
+rankVars == <<accepted, polled, forwarded, rankJob, memory, dma>>
+vars == <<coreVars, schedulerVars, rankVars, store>>
 
 -----------------------------------------------------------------------------
-(* Values and types.  A type predicate stands beside each variable's meaning. *)
+(* Values and types. *)
 
 Hashes == UNION {{p[i] : i \in DOMAIN p} : p \in Prompts}
 Hittable == UNION {{p[i] : i \in {i \in DOMAIN p : i < Cardinality(DOMAIN p)}} : p \in Prompts}
 Len(p) == Cardinality(DOMAIN p)
-Idx == 1..Max({Len(p) : p \in Prompts})
+Indices == 1..Max({Len(p) : p \in Prompts})
 JobIds == 1..MaxJob
-Gens == 1..(2 * Cardinality(Reqs) + MaxJob + 1)       \* more than can be in use at one time
+Generations == 1..(2 * Cardinality(Reqs) + MaxJob + 1)  \* more than can be in use at one time
 Slots == 1..Depth
 NoHash == "none"
 Part == "part"                              \* "hash" of a block that is not full, or holds draft tokens
@@ -71,21 +82,24 @@ Keys == Hashes \X (0..MaxEpoch)
 HashOf(y) == y[1]                           \* of a key, or of bytes
 EpochOf(y) == y[2]
 
-Item(i, b, h) == [idx |-> i, block |-> b, hash |-> h]       \* of a job: block b has index i in its request, and hash h
+Item(i, b, h) == [index |-> i, block |-> b, hash |-> h]     \* of a job: block b has index i in its request, and hash h
 Use(b, h) == [block |-> b, hash |-> h]                      \* of a forward: it reads or writes block b as hash h
-Transfer(k, j, i) == [rank |-> k, job |-> j, idx |-> i]     \* rank k moves the item of job j that has index i
+Transfer(k, j, i) == [rank |-> k, job |-> j, index |-> i]   \* rank k moves the item of job j that has index i
 Word(k, j) == [rank |-> k, job |-> j]                       \* rank k says something about job j
 
-NoTable == [i \in Idx |-> 0]
-NoTries == [i \in Idx |-> 0]
-NoTrk == [gen |-> 0, front |-> 0, retry |-> {}, load |-> "none", att |-> NoTries]
-NoLed == [st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, cop |-> {}, bad |-> {}, verdict |-> "none", plan |-> 0]
-Mark(st, s) == [st |-> st, step |-> s]
+NoPrompt == CHOOSE p \in Prompts : TRUE      \* the prompt of an id that is not in use
+NoTable == [i \in Indices |-> 0]
+NoAttempts == [i \in Indices |-> 0]
+NoTracker == [generation |-> 0, frontier |-> 0, retry |-> {}, load |-> "none", attempts |-> NoAttempts]
+NoEntry == [state |-> "none", held |-> {}, reported |-> {}, reportCount |-> 0, copiedOrAbandoned |-> {},
+            bad |-> {}, verdict |-> "none", verdictSlot |-> 0]
+Mark(state, s) == [state |-> state, step |-> s]
 NoMark == Mark("none", 0)
 Confirmed == Mark("confirmed", 0)
-NoSlot == [i \in Idx |-> NoObj]
-NoRk == [st |-> "none", bad |-> {}, slot |-> NoSlot]
-NoStep == [on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {}, cop |-> {}, fate |-> "good"]
+NoSlot == [i \in Indices |-> NoObj]
+NoRankJob == [state |-> "none", bad |-> {}, slot |-> NoSlot]
+NoStep == [inFlight |-> FALSE, request |-> 0, writes |-> {}, reads |-> {}, jobs |-> {},
+           reported |-> {}, copiedOrAbandoned |-> {}, fate |-> "good"]
 
 Staged == FALSE      \* TRUE: stores are copied into staging slots first, and sent from there
 Outages == FALSE     \* TRUE: the store may be away for a while, and ranks say so instead of trying
@@ -116,95 +130,134 @@ Sources(k) == {{ShardOf(k)}}
 Shards == Ranks \cup Foreign
 
 CoreTypes ==
-  /\ rst \in [Reqs -> {"none", "waiting", "loading", "running", "zombie"}]   \* zombie: aborted while loading
-  /\ rp \in [Reqs -> Prompts]
-  /\ rgen \in [Reqs -> {0} \cup Gens]                        \* 0: not admitted
-  /\ full \in [Reqs -> {0} \cup Idx]                         \* num_computed_tokens in full blocks
-  /\ tbl \in [Reqs -> [Idx -> {0} \cup Blocks]]              \* 0: no block at this index, yet or any more
-  /\ ref \in [Blocks -> 0..(Cardinality(Reqs) + MaxJob)]
-  /\ cached \in [Blocks -> {NoHash} \cup Hashes]
+  /\ status \in [Reqs -> {"none", "waiting", "loading", "running", "zombie"}]  \* zombie: aborted while loading
+  /\ prompt \in [Reqs -> Prompts]
+  /\ currentGeneration \in [Reqs -> {0} \cup Generations]    \* 0: not admitted
+  /\ fullBlocks \in [Reqs -> {0} \cup Indices]               \* num_computed_tokens in full blocks
+  /\ blockTable \in [Reqs -> [Indices -> {0} \cup Blocks]]   \* 0: no block at this index, yet or any more
+  /\ refCount \in [Blocks -> 0..(Cardinality(Reqs) + MaxJob)]
+  /\ cachedHash \in [Blocks -> {NoHash} \cup Hashes]
   /\ preempted \subseteq Reqs
-  /\ owed \in {0} \cup Reqs
-  /\ \A s \in Slots : /\ pipe[s].on \in BOOLEAN
-                      /\ pipe[s].req \in {0} \cup Reqs
-                      /\ pipe[s].wr \subseteq [block : Blocks, hash : Hashes \cup {Part}]  \* what the forward writes
-                      /\ pipe[s].rd \subseteq [block : Blocks, hash : Hashes]              \* what it reads
-                      /\ pipe[s].jobs \subseteq JobIds                          \* the connector metadata
-                      /\ pipe[s].rep \subseteq [rank : Ranks, job : JobIds]     \* reports its output carries
-                      /\ pipe[s].cop \subseteq [rank : Ranks, job : JobIds]     \* and who says that a store is copied, a load abandoned
-                      /\ pipe[s].fate \in {"good", "fails", "lost"}             \* kvledger cannot see that a step will fail
+  /\ makingRoomFor \in {0} \cup Reqs
+  /\ \A s \in Slots :
+       /\ pipeline[s].inFlight \in BOOLEAN
+       /\ pipeline[s].request \in {0} \cup Reqs
+       /\ pipeline[s].writes \subseteq [block : Blocks, hash : Hashes \cup {Part}]   \* what the forward writes
+       /\ pipeline[s].reads \subseteq [block : Blocks, hash : Hashes]                \* what it reads
+       /\ pipeline[s].jobs \subseteq JobIds                                          \* the connector's metadata
+       /\ pipeline[s].reported \subseteq [rank : Ranks, job : JobIds]                \* the reports in its output
+       /\ pipeline[s].copiedOrAbandoned \subseteq [rank : Ranks, job : JobIds]       \* copied stores, abandoned loads
+       /\ pipeline[s].fate \in {"good", "fails", "lost"}                             \* kvledger cannot see "fails"
   /\ calm \in BOOLEAN
   /\ epoch \in 0..MaxEpoch
-SchedTypes ==
-  /\ trk \in [Reqs -> [gen : {0} \cup Gens, front : {0} \cup Idx, retry : SUBSET Idx,
-                       load : {"none", "pending", "failed", "tainted"}, att : [Idx -> 0..MaxAttempts]]]
+SchedulerTypes ==
+  /\ tracker \in [Reqs -> [generation : {0} \cup Generations,
+                           frontier : {0} \cup Indices,               \* the blocks up to here have been looked at
+                           retry : SUBSET Indices,                    \* those of them that are still to be stored
+                           attempts : [Indices -> 0..MaxAttempts],    \* how often each has come back after a failure
+                           load : {"none", "pending", "failed", "tainted"}]]
   /\ nextJob \in 1..(MaxJob + 1)
-  /\ \A j \in JobIds : /\ job[j].kind \in {"none", "store", "load"}
-                       /\ job[j].req \in {0} \cup Reqs /\ job[j].gen \in {0} \cup Gens
-                       /\ job[j].epoch \in 0..MaxEpoch
-                       /\ job[j].items \subseteq [idx : Idx, block : Blocks, hash : Hashes]
-  /\ \A j \in JobIds : /\ led[j].st \in {"none", "live", "done"}
-                       /\ led[j].held \subseteq Blocks                         \* pinned by a store, reserved by an abandoned load
-                       /\ led[j].rep \subseteq Ranks /\ led[j].cnt \in 0..(2 * Cardinality(Ranks))
-                       /\ led[j].cop \subseteq Ranks                          \* ranks that have copied a store, abandoned a load
-                       /\ led[j].bad \subseteq Idx \cup {NoStore}
-                       /\ led[j].verdict \in {"none", "confirmed", "refused"}
-                       /\ led[j].plan \in 0..(Depth + 1)                      \* the slot of the step that carries the verdict
-  /\ mark \in [Blocks -> [st : {"none", "promised", "void", "confirmed"}, step : 0..Depth]]
-  /\ known \subseteq Hashes
-  /\ nohit \in [Reqs -> BOOLEAN]
+  /\ \A j \in JobIds :
+       /\ job[j].kind \in {"none", "store", "load"}
+       /\ job[j].request \in {0} \cup Reqs
+       /\ job[j].generation \in {0} \cup Generations
+       /\ job[j].epoch \in 0..MaxEpoch
+       /\ job[j].items \subseteq [index : Indices, block : Blocks, hash : Hashes]
+  /\ \A j \in JobIds :
+       /\ ledger[j].state \in {"none", "live", "done"}
+       /\ ledger[j].held \subseteq Blocks                             \* pinned by a store, or reserved by an abandoned load
+       /\ ledger[j].reported \subseteq Ranks
+       /\ ledger[j].reportCount \in 0..(2 * Cardinality(Ranks))
+       /\ ledger[j].copiedOrAbandoned \subseteq Ranks                 \* ranks that have copied a store, or abandoned a load
+       /\ ledger[j].bad \subseteq Indices \cup {NoStore}              \* the blocks that have failed on some rank
+       /\ ledger[j].verdict \in {"none", "confirmed", "refused"}
+       /\ ledger[j].verdictSlot \in 0..(Depth + 1)                    \* the slot of the step that carries the verdict
+  /\ mark \in [Blocks -> [state : {"none", "promised", "void", "confirmed"}, step : 0..Depth]]
+  /\ knownStored \subseteq Hashes
+  /\ hitFailed \in [Reqs -> BOOLEAN]
   /\ stalled \in BOOLEAN
   /\ mute \in BOOLEAN
+RankJobStates ==
+  {"none",          \* the rank has not heard of the job
+   "held",          \* a store waits for its verdict
+   "refused",       \* the verdict is no
+   "queued",        \* the job waits for a transfer thread
+   "running",       \* its transfer call has begun
+   "copied",        \* a staged store is in its slots
+   "sending",       \* and the rank has said so
+   "quarantined",   \* the call gave up, but bytes may still move
+   "ready",         \* the report waits for an output
+   "sent",          \* the report is in an output
+   "gone"}          \* the report has arrived
 RankTypes ==
-  /\ hooked \in [Ranks -> 0..Depth] /\ polled \in [Ranks -> 0..Depth] /\ fwd \in [Ranks -> 0..Depth]
-  /\ rk \in [Ranks -> [JobIds -> [st : {"none", "held", "refused", "queued", "running", "copied", "sending",
-                                        "quar", "ready", "sent", "gone"},
-                                  bad : SUBSET (Idx \cup {NoStore}), slot : [Idx -> Bytes \cup {NoObj}]]]]
-  /\ mem \in [Ranks -> [Blocks -> Bytes]]
-  /\ dma \subseteq [rank : Ranks, job : JobIds, idx : Idx]
+  /\ accepted \in [Ranks -> 0..Depth]
+  /\ polled \in [Ranks -> 0..Depth]
+  /\ forwarded \in [Ranks -> 0..Depth]
+  /\ rankJob \in [Ranks -> [JobIds -> [state : RankJobStates,
+                                       bad : SUBSET (Indices \cup {NoStore}),
+                                       slot : [Indices -> Bytes \cup {NoObj}]]]]    \* the copies of a staged store
+  /\ memory \in [Ranks -> [Blocks -> Bytes]]
+  /\ dma \subseteq [rank : Ranks, job : JobIds, index : Indices]
   /\ store \in [Shards -> [Keys -> Bytes \cup {NoObj}]]
-TypeOK == CoreTypes /\ SchedTypes /\ RankTypes
+TypeOK == CoreTypes /\ SchedulerTypes /\ RankTypes
 
 Init ==
-  /\ rst = [r \in Reqs |-> "none"] /\ rp \in {[r \in Reqs |-> p] : p \in {CHOOSE p \in Prompts : TRUE}}
-  /\ rgen = [r \in Reqs |-> 0] /\ full = [r \in Reqs |-> 0] /\ tbl = [r \in Reqs |-> NoTable]
-  /\ ref = [b \in Blocks |-> 0] /\ cached = [b \in Blocks |-> NoHash]
-  /\ preempted = {} /\ owed = 0 /\ pipe = [s \in Slots |-> NoStep] /\ calm = FALSE /\ epoch = 0
-  /\ trk = [r \in Reqs |-> NoTrk] /\ nextJob = 1
-  /\ job = [j \in JobIds |-> NoJob] /\ led = [j \in JobIds |-> NoLed] /\ mark = [b \in Blocks |-> NoMark]
-  /\ known = {} /\ nohit = [r \in Reqs |-> FALSE] /\ stalled = FALSE /\ mute = FALSE
-  /\ hooked = [k \in Ranks |-> 0] /\ polled = [k \in Ranks |-> 0] /\ fwd = [k \in Ranks |-> 0]
-  /\ rk = [k \in Ranks |-> [j \in JobIds |-> NoRk]]
-  /\ mem = [k \in Ranks |-> [b \in Blocks |-> Junk]] /\ dma = {}
+  /\ status = [r \in Reqs |-> "none"]
+  /\ prompt = [r \in Reqs |-> NoPrompt]
+  /\ currentGeneration = [r \in Reqs |-> 0]
+  /\ fullBlocks = [r \in Reqs |-> 0]
+  /\ blockTable = [r \in Reqs |-> NoTable]
+  /\ refCount = [b \in Blocks |-> 0]
+  /\ cachedHash = [b \in Blocks |-> NoHash]
+  /\ preempted = {}
+  /\ makingRoomFor = 0
+  /\ pipeline = [s \in Slots |-> NoStep]
+  /\ calm = FALSE
+  /\ epoch = 0
+  /\ tracker = [r \in Reqs |-> NoTracker]
+  /\ nextJob = 1
+  /\ job = [j \in JobIds |-> NoJob]
+  /\ ledger = [j \in JobIds |-> NoEntry]
+  /\ mark = [b \in Blocks |-> NoMark]
+  /\ knownStored = {}
+  /\ hitFailed = [r \in Reqs |-> FALSE]
+  /\ stalled = FALSE
+  /\ mute = FALSE
+  /\ accepted = [k \in Ranks |-> 0]
+  /\ polled = [k \in Ranks |-> 0]
+  /\ forwarded = [k \in Ranks |-> 0]
+  /\ rankJob = [k \in Ranks |-> [j \in JobIds |-> NoRankJob]]
+  /\ memory = [k \in Ranks |-> [b \in Blocks |-> Junk]]
+  /\ dma = {}
   /\ store = [s \in Shards |-> [x \in Keys |-> NoObj]]
 
 -----------------------------------------------------------------------------
 (* Derived notions. *)
 
-Range(T) == {T[i] : i \in Idx} \ {0}                      \* blocks in a block table
+Range(T) == {T[i] : i \in Indices} \ {0}                  \* blocks in a block table
 Vals(f) == {f[i] : i \in DOMAIN f}
 BlocksOf(items) == {x.block : x \in items}
-IdxOf(items) == {x.idx : x \in items}
-ItemAt(j, i) == CHOOSE x \in job[j].items : x.idx = i
+IndicesOf(items) == {x.index : x \in items}
+ItemAt(j, i) == CHOOSE x \in job[j].items : x.index = i
 BlockAt(j, i) == ItemAt(j, i).block
-ItemOf(t) == ItemAt(t.job, t.idx)                         \* what transfer t moves
-FreeBlocks == {b \in Blocks : ref[b] = 0}
-Live == {j \in JobIds : led[j].st = "live"}               \* some rank's report is still outstanding
-ReadBySome(j) == led[j].st = "live" /\ \E k \in Ranks : k \notin led[j].rep \cup led[j].cop    \* may still read its blocks
-WasAbandoned(j) == job[j].kind = "load" /\ led[j].cop # {}
-Pinned == UNION {led[j].held : j \in {j \in Live : ~WasAbandoned(j)}}
-Reserved == UNION {led[j].held : j \in {j \in Live : WasAbandoned(j)}}      \* outside the budget: nobody can refuse them
-InFlight == {s \in Slots : pipe[s].on}
-Moving(k, j) == {i \in Idx : Transfer(k, j, i) \in dma}         \* indices of job j whose bytes may move on rank k
-InSlot(k, j, i) == rk[k][j].slot[i] # NoObj               \* they move out of a staging slot, not out of the block
-TouchesBlock == {t \in dma : ~InSlot(t.rank, t.job, t.idx)}
+ItemOf(t) == ItemAt(t.job, t.index)                       \* what transfer t moves
+FreeBlocks == {b \in Blocks : refCount[b] = 0}
+Live == {j \in JobIds : ledger[j].state = "live"}         \* some rank's report is still outstanding
+ReadBySome(j) == ledger[j].state = "live" /\ \E k \in Ranks : k \notin ledger[j].reported \cup ledger[j].copiedOrAbandoned  \* may still read its blocks
+WasAbandoned(j) == job[j].kind = "load" /\ ledger[j].copiedOrAbandoned # {}
+Pinned == UNION {ledger[j].held : j \in {j \in Live : ~WasAbandoned(j)}}
+Reserved == UNION {ledger[j].held : j \in {j \in Live : WasAbandoned(j)}}   \* outside the budget: nobody can refuse them
+InFlight == {s \in Slots : pipeline[s].inFlight}
+Moving(k, j) == {i \in Indices : Transfer(k, j, i) \in dma}     \* indices of job j whose bytes may move on rank k
+InSlot(k, j, i) == rankJob[k][j].slot[i] # NoObj          \* they move out of a staging slot, not out of the block
+TouchesBlock == {t \in dma : ~InSlot(t.rank, t.job, t.index)}
 There(k, x) == {S \in Sources(k) : \A s \in S : store[s][x] # NoObj}       \* whence rank k can read object x
 NextSlot == Cardinality(InFlight) + 1
-Room == NextSlot <= Depth /\ pipe[1].fate # "lost"
-StepsOf(r) == {s \in InFlight : pipe[s].req = r}
-HashesOf(b) == ({cached[b]} \ {NoHash}) \cup UNION {{rp[r][i] : i \in {i \in 1..full[r] : tbl[r][i] = b}} : r \in Reqs}
+Room == NextSlot <= Depth /\ pipeline[1].fate # "lost"
+StepsOf(r) == {s \in InFlight : pipeline[s].request = r}
+HashesOf(b) == ({cachedHash[b]} \ {NoHash}) \cup UNION {{prompt[r][i] : i \in {i \in 1..fullBlocks[r] : blockTable[r][i] = b}} : r \in Reqs}
 HashInFlight(h) == \E j \in Live : job[j].kind = "store" /\ \E x \in job[j].items : x.hash = h
-FreshGen ==        \* a new generation number: one that nothing refers to any more is as good as a never used one
-  Min(Gens \ ({rgen[r] : r \in Reqs} \cup {trk[r].gen : r \in Reqs} \cup {job[j].gen : j \in JobIds}))
+FreshGeneration ==  \* a new generation number: one that nothing refers to any more is as good as a never used one
+  Min(Generations \ ({currentGeneration[r] : r \in Reqs} \cup {tracker[r].generation : r \in Reqs} \cup {job[j].generation : j \in JobIds}))
 
 =============================================================================

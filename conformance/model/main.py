@@ -165,7 +165,7 @@ def draw(check: Check, run: tlc.Run, file: Path) -> None:
     """Write a counterexample as a timeline, if there is one, and it is of blocks."""
     names = check.config().replaced
     steps = [(names.get(action, action), value.state(text)) for action, text in run.trace if text]
-    if not steps or "rst" not in steps[0][1]:
+    if not steps or "status" not in steps[0][1]:
         print(f"{check.name} has no counterexample with blocks: {file} is not written")
         return
     write(file, timeline.draw(steps, run.property or check.property, check.name, check.mechanism))

@@ -13,12 +13,12 @@ WORDS: dict[str, dict[str, str]] = tomllib.loads(Path(__file__).with_suffix(".to
 
 def items(job: Fun) -> list[tuple[int, int, str]]:
     """Index, block and hash of each item of a job, in order."""
-    return rows(job["items"], "idx", "block", "hash")
+    return rows(job["items"], "index", "block", "hash")
 
 
 def transfers(moving: frozenset[Fun]) -> list[tuple[int, int, int]]:
     """Rank, job and index of each transfer, in order."""
-    return rows(moving, "rank", "job", "idx")
+    return rows(moving, "rank", "job", "index")
 
 
 def _bytes(content: tuple[str, int]) -> str:
@@ -38,56 +38,59 @@ def _table(table: Any) -> str:
 
 
 def _requests(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    before, after = entries(old["rst"]), entries(new["rst"])
-    tables = entries(old["tbl"]), entries(new["tbl"])
+    before, after = entries(old["status"]), entries(new["status"])
+    tables = entries(old["blockTable"]), entries(new["blockTable"])
     for r in after:
         words = []
         if before[r] != after[r]:
             words.append(f"{before[r]} -> {after[r]}")
             if before[r] == "none":
-                words.append(f"prompt {' '.join(entries(entries(new['rp'])[r]).values())}")
+                words.append(f"prompt {' '.join(entries(entries(new['prompt'])[r]).values())}")
         if tables[0][r] != tables[1][r]:
             words.append(f"blocks {_table(tables[0][r])} -> {_table(tables[1][r])}")
-        if entries(old["rgen"])[r] != entries(new["rgen"])[r] and entries(new["rgen"])[r]:
-            words.append(f"generation {entries(new['rgen'])[r]}")
+        if (
+            entries(old["currentGeneration"])[r] != entries(new["currentGeneration"])[r]
+            and entries(new["currentGeneration"])[r]
+        ):
+            words.append(f"generation {entries(new['currentGeneration'])[r]}")
         if words:
             yield f"request {r}: {', '.join(words)}"
 
 
 def _jobs(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    for j, entry in entries(new["led"]).items():
-        was, job = entries(old["led"])[j], entries(new["job"])[j]
-        if was["st"] == "none" and entry["st"] == "live":
+    for j, entry in entries(new["ledger"]).items():
+        was, job = entries(old["ledger"])[j], entries(new["job"])[j]
+        if was["state"] == "none" and entry["state"] == "live":
             pins = f", pins {{{', '.join(f'b{b}' for b in sorted(entry['held']))}}}" if job["kind"] == "store" else ""
-            yield f"job {j} emitted: {job['kind']} {_items(job)} (request {job['req']}, generation {job['gen']}{pins})"
-        elif was["st"] == "live" and entry["st"] == "done":
+            yield f"job {j} emitted: {job['kind']} {_items(job)} (request {job['request']}, generation {job['generation']}{pins})"
+        elif was["state"] == "live" and entry["state"] == "done":
             freed = ", ".join(f"b{b}" for b in sorted(was["held"]))
             yield f"job {j} counts as over" + (f": pins on {freed} released" if freed else "")
-        elif was["rep"] != entry["rep"]:
-            yield f"job {j} is reported by rank {', '.join(map(str, sorted(entry['rep'])))}, others to come"
+        elif was["reported"] != entry["reported"]:
+            yield f"job {j} is reported by rank {', '.join(map(str, sorted(entry['reported'])))}, others to come"
         if entry["verdict"] not in ("none", was["verdict"]):
             yield f"job {j} is {entry['verdict']}"
 
 
 def _trackers(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    if old["trk"] != new["trk"]:
-        for r, t in entries(new["trk"]).items():
-            was = entries(old["trk"])[r]
-            if was["gen"] and not t["gen"]:
+    if old["tracker"] != new["tracker"]:
+        for r, t in entries(new["tracker"]).items():
+            was = entries(old["tracker"])[r]
+            if was["generation"] and not t["generation"]:
                 yield f"the tracker of request {r} is gone"
-            elif t["gen"] == was["gen"] and not t["retry"] <= was["retry"]:
+            elif t["generation"] == was["generation"] and not t["retry"] <= was["retry"]:
                 yield f"request {r}: blocks {sorted(t['retry'])} are to be stored again"
-            elif t["gen"] == was["gen"] and t["load"] != was["load"]:
+            elif t["generation"] == was["generation"] and t["load"] != was["load"]:
                 yield f"request {r}: its load is {t['load']}"
 
 
 def _ranks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    for k, lives in entries(new["rk"]).items():
+    for k, lives in entries(new["rankJob"]).items():
         for j, life in entries(lives).items():
-            was = entries(entries(old["rk"])[k])[j]
-            if was["st"] != life["st"]:
+            was = entries(entries(old["rankJob"])[k])[j]
+            if was["state"] != life["state"]:
                 bad = f", bad {sorted(life['bad'])}" if life["bad"] else ""
-                yield f"rank {k}: job {j} {was['st']} -> {life['st']}{bad}"
+                yield f"rank {k}: job {j} {was['state']} -> {life['state']}{bad}"
 
 
 def _bytes_move(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
@@ -95,9 +98,9 @@ def _bytes_move(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
         yield f"rank {k}: bytes of job {j}, index {i} begin to move"
     for k, j, i in transfers(old["dma"] - new["dma"]):
         yield f"rank {k}: bytes of job {j}, index {i} move no more"
-    for k, cells in entries(new["mem"]).items():
+    for k, cells in entries(new["memory"]).items():
         for b, content in entries(cells).items():
-            if entries(entries(old["mem"])[k])[b] != content:
+            if entries(entries(old["memory"])[k])[b] != content:
                 yield f"rank {k}: block {b} now holds {_bytes(content)}"
     for k, objects in entries(new["store"]).items():
         for key, content in entries(objects).items():
@@ -106,14 +109,14 @@ def _bytes_move(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
 
 
 def _blocks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    for b, count in entries(new["ref"]).items():
-        was = entries(old["ref"])[b]
+    for b, count in entries(new["refCount"]).items():
+        was = entries(old["refCount"])[b]
         if was != count:
             yield f"block {b}: {was} -> {count} references" + (" (free)" if count == 0 else "")
-    steps = entries(new["pipe"])
-    sent = [s for s, step in steps.items() if step["on"] and not entries(old["pipe"])[s]["on"]]
+    steps = entries(new["pipeline"])
+    sent = [s for s, step in steps.items() if step["inFlight"] and not entries(old["pipeline"])[s]["inFlight"]]
     for s in sent:
-        work = ", ".join(f"{h} into block {b}" for b, h in rows(steps[s]["wr"], "block", "hash")) or "nothing"
+        work = ", ".join(f"{h} into block {b}" for b, h in rows(steps[s]["writes"], "block", "hash")) or "nothing"
         jobs = ", ".join(map(str, sorted(steps[s]["jobs"]))) or "none"
         yield f"step sent to the ranks: computes {work}; jobs {jobs}"
 
@@ -142,7 +145,7 @@ def tell(trace: list[tuple[str, str]], violated: str) -> str:
         if not text or old is None:
             continue
         new = state(text)
-        for narrate in NARRATORS if "rst" in new else (_changes,):
+        for narrate in NARRATORS if "status" in new else (_changes,):
             for sentence in narrate(old, new):
                 lines += textwrap.wrap(sentence, 116, initial_indent="       ", subsequent_indent="         ")
         old = new

@@ -40,7 +40,7 @@ def draw(steps: Iterable[tuple[str, State]], broken: str, title: str, about: str
         old = new
     told[-1]["kind"] = "broken"
     told[-1]["said"] += f" So {WORDS['broken'][broken]}: {broken} is broken."
-    return {"title": title, "about": about, "ranks": len(entries(old["rk"])), "steps": told}
+    return {"title": title, "about": about, "ranks": len(entries(old["rankJob"])), "steps": told}
 
 
 class _Names:
@@ -53,16 +53,16 @@ class _Names:
         self._arrived = 0
 
     def learn(self, old: State, new: State) -> None:
-        before = entries(old["rst"])
-        for r, status in entries(new["rst"]).items():
+        before = entries(old["status"])
+        for r, status in entries(new["status"]).items():
             if before[r] == "none" and status != "none":
                 self.request[r] = chr(ord("A") + self._arrived)
                 self._arrived += 1
-                for i, block_hash in entries(entries(new["rp"])[r]).items():
+                for i, block_hash in entries(entries(new["prompt"])[r]).items():
                     self._prompts.setdefault(block_hash, (self.request[r], i))
         for j, job in entries(new["job"]).items():
             if job["kind"] != "none":
-                self.job.setdefault(j, self.request[job["req"]])
+                self.job.setdefault(j, self.request[job["request"]])
 
     def transfer(self, j: int, state: State) -> str:
         """What a job is called."""
@@ -91,13 +91,13 @@ def _blocks(table: Any) -> dict[int, int]:
 
 
 def _tables(names: _Names, state: State) -> Iterator[Held]:
-    for r, table in entries(state["tbl"]).items():
+    for r, table in entries(state["blockTable"]).items():
         for b in _blocks(table):
             yield "owned", f"block {b}", names.request[r], "", 0
 
 
 def _jobs(names: _Names, state: State) -> Iterator[Held]:
-    for j, entry in entries(state["led"]).items():
+    for j, entry in entries(state["ledger"]).items():
         for b in sorted(entry["held"]):
             yield "pinned", f"block {b}", names.job[j], f"job {j}", 0
     for k, j, b, block_hash, what in _uses(state):
@@ -108,23 +108,23 @@ def _jobs(names: _Names, state: State) -> Iterator[Held]:
 
 def _uses(state: State) -> Iterator[tuple[int, int, int, str, str]]:
     """Rank, job, block, hash, and what the job does to the block there, or has yet to do."""
-    jobs, live = entries(state["job"]), {j for j, entry in entries(state["led"]).items() if entry["st"] == "live"}
-    for k, lives in entries(state["rk"]).items():
+    jobs, live = entries(state["job"]), {j for j, entry in entries(state["ledger"]).items() if entry["state"] == "live"}
+    for k, lives in entries(state["rankJob"]).items():
         for j, life in entries(lives).items():
             for i, b, block_hash in items(jobs[j]):
                 if (k, j, i) in transfers(state["dma"]):
                     does = "reads" if jobs[j]["kind"] == "store" else "writes"
                     yield k, j, b, block_hash, does if entries(life["slot"])[i] == NOTHING else "sends"
-                elif j in live and life["st"] in ("none", "held", "queued"):
+                elif j in live and life["state"] in ("none", "held", "queued"):
                     yield k, j, b, block_hash, "queued"
 
 
 def _safe(state: State, j: int, b: int, block_hash: str) -> bool:
     """Whether a block is held for what a job does to it: by the job, or by a request to which it means the same."""
-    prompts = entries(state["rp"])
-    owners = [(r, _blocks(table)[b]) for r, table in entries(state["tbl"]).items() if b in _blocks(table)]
+    prompts = entries(state["prompt"])
+    owners = [(r, _blocks(table)[b]) for r, table in entries(state["blockTable"]).items() if b in _blocks(table)]
     same = [entries(prompts[r])[i] == block_hash for r, i in owners]
-    return all(same) and (bool(same) or b in entries(state["led"])[j]["held"])
+    return all(same) and (bool(same) or b in entries(state["ledger"])[j]["held"])
 
 
 def _objects(names: _Names, state: State) -> Iterator[Held]:
@@ -147,8 +147,8 @@ def _requests(names: _Names, action: str, old: State, new: State) -> Iterator[st
         for _, j, b, block_hash, what in _uses(new)
         if what != "sends" and not _safe(new, j, b, block_hash)
     }
-    for r, table in entries(new["tbl"]).items():
-        before, now = _blocks(entries(old["tbl"])[r]), _blocks(table)
+    for r, table in entries(new["blockTable"]).items():
+        before, now = _blocks(entries(old["blockTable"])[r]), _blocks(table)
         for b in before.keys() - now.keys():
             yield f"Request {names.request[r]} {ENDS.get(action, 'gives back')} block {b}."
             if b in waiting:
@@ -166,16 +166,16 @@ def _transfers(names: _Names, old: State, new: State) -> Iterator[str]:
         job = entries(new["job"])[j]
         (b,) = (b for at, b, _ in items(job) if at == i)
         does = f"reads block {b}" if job["kind"] == "store" else f"begins to fill block {b}"
-        holds = entries(entries(new["mem"])[k])[b]
+        holds = entries(entries(new["memory"])[k])[b]
         wrong = job["kind"] == "store" and names.whose(holds) != names.job[j]
         late = f", where {names.bytes(holds)} are by now" if wrong else ""
         yield f"The {names.transfer(j, new)} {does}{late}."
 
 
 def _bytes(names: _Names, old: State, new: State) -> Iterator[str]:
-    for k, cells in entries(new["mem"]).items():
+    for k, cells in entries(new["memory"]).items():
         for b, content in entries(cells).items():
-            was = entries(entries(old["mem"])[k])[b]
+            was = entries(entries(old["memory"])[k])[b]
             if was != content:
                 instead = "" if was == JUNK else f" instead of those of {names.whose(was)}"
                 yield f"Block {b} now holds {names.bytes(content)}{instead}."

@@ -119,8 +119,8 @@ def _allowed(event: Event, allowed: dict[str, Any], module: Module) -> Iterable[
         tracker = allowed["tracker"]
         retry = sorted(i - 1 for i in tracker["retry"])
         yield (
-            f"request {names[module.requests[event['req']]]}: generation {tracker['gen'] or 'none'}, frontier "
-            f"{tracker['front']}, to store again {retry}, load {tracker['load']}"
+            f"request {names[module.requests[event['req']]]}: generation {tracker['generation'] or 'none'}, frontier "
+            f"{tracker['frontier']}, to store again {retry}, load {tracker['load']}"
             + (", offered no hit (a load failed)" if allowed["nohit"] else "")
         )
     if event["action"] == "EmitStore":

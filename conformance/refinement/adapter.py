@@ -77,7 +77,7 @@ class LedgerAdapter(Adapter):
         if schedule is not None:
             self.side.step_ended(schedule)
         loaded = leaving(before, after, "loading")
-        bad_blocks = [block for name in loaded for block in self.tables[name][after["full"][int(name) - 1] :]]
+        bad_blocks = [block for name in loaded for block in self.tables[name][after["fullBlocks"][int(name) - 1] :]]
         self.side.loads_ended(loaded, (), bad_blocks)
         self.side.apply_reports(*self.outputs.pop(0))
 
@@ -95,8 +95,8 @@ class LedgerAdapter(Adapter):
     # -- ranks -------------------------------------------------------------
 
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
-        k = changed(before["hooked"], after["hooked"])
-        plan = self.pipe[before["hooked"][k]]
+        k = changed(before["accepted"], after["accepted"])
+        plan = self.pipe[before["accepted"][k]]
         self.rank[k].apply_verdicts(plan.confirmed, plan.cancelled)
         for job in plan.jobs:
             self.rank[k].accept(job, holds_stores=plan.holds_stores)
@@ -118,7 +118,7 @@ class LedgerAdapter(Adapter):
         self.outputs[slot][1].extend(self.rank[k].take_copied())
 
     def do_ReplayReport(self, before: State, after: State) -> None:  # noqa: N802
-        ((k, j),) = rows(after["pipe"][0]["rep"] - before["pipe"][0]["rep"], "rank", "job")
+        ((k, j),) = rows(after["pipeline"][0]["reported"] - before["pipeline"][0]["reported"], "rank", "job")
         self.outputs[0][0].append(self.said[k - 1, j])
 
     def do_RankStart(self, before: State, after: State) -> None:  # noqa: N802
@@ -139,13 +139,13 @@ class LedgerAdapter(Adapter):
     def do_RankFinish(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         late = moving(before, k, j) if self.bounds.copies(self.job(j)) else set()
-        bad = self.positions(j, before["rk"][k][j - 1]["bad"] | late)
-        failed = Result.UNAVAILABLE if NO_STORE in after["rk"][k][j - 1]["bad"] else Result.FAILED
+        bad = self.positions(j, before["rankJob"][k][j - 1]["bad"] | late)
+        failed = Result.UNAVAILABLE if NO_STORE in after["rankJob"][k][j - 1]["bad"] else Result.FAILED
         self.rank[k].finish(j, failed if bad else Result.DONE, bad)
 
     def do_RankQuarantine(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
-        if not self.rank[k].quarantine(j, self.positions(j, after["rk"][k][j - 1]["bad"]), self.now):
+        if not self.rank[k].quarantine(j, self.positions(j, after["rankJob"][k][j - 1]["bad"]), self.now):
             raise Divergence(f"rank {k} refuses to quarantine job {j}")
 
     def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
@@ -177,8 +177,8 @@ class LedgerAdapter(Adapter):
         job = self.job(j)
         if before["job"][j - 1]["kind"] == "store":
             position = self.indices[j].index(i)
-            slot = before["rk"][k][j - 1]["slot"][i - 1]
-            content = slot if slot[0] != "none" else before["mem"][k][job.block_ids[position] - 1]
+            slot = before["rankJob"][k][j - 1]["slot"][i - 1]
+            content = slot if slot[0] != "none" else before["memory"][k][job.block_ids[position] - 1]
             self.objects.put(k, job.hashes[position], job.epoch, content)
 
     def do_DmaFail(self, _before: State, _after: State) -> None:  # noqa: N802

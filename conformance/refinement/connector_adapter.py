@@ -34,7 +34,7 @@ from kvledger_conformance.engine.watch import settle
 
 STEP_S = 100.0
 """Passes on the scheduler's clock with each action. So no backoff lasts, and no lookup's answer is used again."""
-OPEN = ("queued", "running", "copied", "sending", "quar")
+OPEN = ("queued", "running", "copied", "sending", "quarantined")
 FAILED = Code.INVALID_REPLICA
 """A final code that says nothing about the store."""
 
@@ -45,9 +45,9 @@ def can_take(action: str, before: State, after: State) -> bool:
         return _count(after, "refused") < _count(before, "refused")
     if action in ("RankStart", "RankDrop"):  # one thread takes the jobs of a kind, one after the other
         k, j = changed_job(before, after)
-        if before["rk"][k][j - 1]["st"] == "held":  # no thread has a held store, so no gate can drop it
+        if before["rankJob"][k][j - 1]["state"] == "held":  # no thread has a held store, so no gate can drop it
             return False
-        return not any(_kind(before, x) == _kind(before, j) and (x < j if st == "queued" else st != "quar")
+        return not any(_kind(before, x) == _kind(before, j) and (x < j if st == "queued" else st != "quarantined")
                        for x, st in _open_jobs(before, k) if x != j)  # fmt: skip
     if action == "RankExpire":  # a rank has one clock for all its jobs
         k, _ = changed_job(before, after)
@@ -57,13 +57,13 @@ def can_take(action: str, before: State, after: State) -> bool:
         return all(
             _has_abandoned(before, k, j)
             for j, st in _open_jobs(before, k)
-            if (st, _kind(before, j)) == ("quar", "load")
+            if (st, _kind(before, j)) == ("quarantined", "load")
         )
-    return action != "Reset" or not any(before["ref"])  # vLLM refuses a reset while a block is pinned
+    return action != "Reset" or not any(before["refCount"])  # vLLM refuses a reset while a block is pinned
 
 
 def _count(state: State, st: str) -> int:
-    return sum(life["st"] == st for lives in state["rk"] for life in lives)
+    return sum(life["state"] == st for lives in state["rankJob"] for life in lives)
 
 
 def _kind(state: State, j: int) -> str:
@@ -71,12 +71,12 @@ def _kind(state: State, j: int) -> str:
 
 
 def _open_jobs(state: State, k: int) -> list[tuple[int, str]]:
-    return [(j, life["st"]) for j, life in enumerate(state["rk"][k], 1) if life["st"] in OPEN]
+    return [(j, life["state"]) for j, life in enumerate(state["rankJob"][k], 1) if life["state"] in OPEN]
 
 
 def _has_abandoned(state: State, k: int, j: int) -> bool:
-    told = [word for step in state["pipe"] for word in rows(step["cop"], "rank", "job")]
-    return k + 1 in state["led"][j - 1]["cop"] or (k + 1, j) in told
+    told = [word for step in state["pipeline"] for word in rows(step["copiedOrAbandoned"], "rank", "job")]
+    return k + 1 in state["ledger"][j - 1]["copiedOrAbandoned"] or (k + 1, j) in told
 
 
 class Hooks:
@@ -157,8 +157,8 @@ class ConnectorAdapter(core.Adapter):
 
     def _scheduler_side(self, **given: Any) -> SchedulerSide:
         """The real side, with a pin budget that the model's bound on jobs can close."""
-        self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
-        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
+        self.pins = core.TourPins(build.pin_budget(given["settings"], given["verdictSlot"]))
+        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["verdictSlot"], pins=self.pins)
         side = SchedulerSide(**given)
         # The upkeep asks for one more step after a request, which this model lacks.
         side.use_tiers = lambda *_: None  # type: ignore[method-assign]
@@ -190,7 +190,7 @@ class ConnectorAdapter(core.Adapter):
         """A staged load fills its blocks when its call has returned; the model fills them when the bytes move."""
         loads = [j for j, _ in _open_jobs(state, rank.index) if self.bounds.staged and _kind(state, j) == "load"]
         in_slots = {b for j in loads for _, b, _ in items(state["job"][j - 1])}
-        for block, content in enumerate(state["mem"][rank.index], 1):
+        for block, content in enumerate(state["memory"][rank.index], 1):
             found = self._contents.get(rank.read(block), JUNK)
             if (kept := self._given_up.get((rank.index, block))) is not None:
                 if rank.read(block) != kept:
@@ -213,7 +213,7 @@ class ConnectorAdapter(core.Adapter):
 
     def do_Arrive(self, before: State, after: State) -> None:  # noqa: N802 - the model's name
         super().do_Arrive(before, after)
-        self.side.connector.on_new_request(self.requests[str(changed(before["rst"], after["rst"]) + 1)])
+        self.side.connector.on_new_request(self.requests[str(changed(before["status"], after["status"]) + 1)])
 
     def _launch(self, _plan: StepPlan) -> None:
         self._steps.append((pickle.dumps(self.side.metadata), [KVConnectorOutput() for _ in self.rank]))
@@ -239,8 +239,8 @@ class ConnectorAdapter(core.Adapter):
             good = next((i for i, block in enumerate(table) if block in self._invalid), len(table))
             kept = 0 if name in output.failed_recving else good
             self._invalid -= set(table)
-            if before["rst"][r] == "loading" and kept != after["full"][r]:
-                raise Divergence(f"vLLM keeps {kept} blocks of request {name}, model {after['full'][r]}")
+            if before["status"][r] == "loading" and kept != after["fullBlocks"][r]:
+                raise Divergence(f"vLLM keeps {kept} blocks of request {name}, model {after['fullBlocks'][r]}")
 
     # -- ranks -------------------------------------------------------------
 
@@ -248,18 +248,18 @@ class ConnectorAdapter(core.Adapter):
         return self.rank[k].connector.rank_side.view()
 
     def do_RankAccept(self, before: State, after: State) -> None:  # noqa: N802
-        k = changed(before["hooked"], after["hooked"])
-        slot = before["hooked"][k]
+        k = changed(before["accepted"], after["accepted"])
+        slot = before["accepted"][k]
         stores = [job.job_id for job in self.pipe[slot].jobs if job.kind is Kind.STORE]
-        if before["fwd"][k] < slot:
+        if before["forwarded"][k] < slot:
             self.rank[k].earlier_forward_runs()
         gate = self.rank[k].begin_step(pickle.loads(self._steps[slot][0]), stores=bool(stores))
         self._gates.update({(k, j): gate for j in stores})
 
     def do_RankForward(self, before: State, after: State) -> None:  # noqa: N802
-        k = changed(before["fwd"], after["fwd"])
-        for (block,) in rows(before["pipe"][before["fwd"][k]]["wr"], "block"):
-            self.rank[k].write(block, after["mem"][k][block - 1])
+        k = changed(before["forwarded"], after["forwarded"])
+        for (block,) in rows(before["pipeline"][before["forwarded"][k]]["writes"], "block"):
+            self.rank[k].write(block, after["memory"][k][block - 1])
             self._given_up.pop((k, block), None)
         self.rank[k].forward_ended()
 
@@ -272,19 +272,19 @@ class ConnectorAdapter(core.Adapter):
 
     def _hand_in(self, k: int, slot: int, before: State) -> None:
         news = self.rank[k].hand_in(self._steps[slot][1][k])
-        lives = dict(enumerate(before["rk"][k], 1))
+        lives = dict(enumerate(before["rankJob"][k], 1))
         reports = sorted((r.job_id, self.bad_indices(r)) for r in news.reports()) if news else []
-        ready = [(j, tuple(sorted(life["bad"]))) for j, life in lives.items() if life["st"] == "ready"]
+        ready = [(j, tuple(sorted(life["bad"]))) for j, life in lives.items() if life["state"] == "ready"]
         if reports != ready:
             raise Divergence(f"rank {k} reports these jobs and bad indices: {reports}, model {ready}")
         told = sorted(word.job_id for word in news.copied()) if news else []
-        if told != (copied := [j for j, life in lives.items() if life["st"] == "copied"]):
+        if told != (copied := [j for j, life in lives.items() if life["state"] == "copied"]):
             raise Divergence(f"rank {k} says that it has copied the jobs {told}, model {copied}")
 
     def do_RankStart(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         if not self.bounds.copies(self.job(j)):  # else the fence holds the copy until `RankCopied`
-            refused = after["rk"][k][j - 1]["bad"]
+            refused = after["rankJob"][k][j - 1]["bad"]
             self._begin_call(k, j).codes |= {self.indices[j].index(i): Code.NO_AVAILABLE_HANDLE for i in refused}
 
     def do_RankCopied(self, before: State, after: State) -> None:  # noqa: N802
@@ -305,7 +305,9 @@ class ConnectorAdapter(core.Adapter):
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802
         """The thread has taken the job already, so the job ends before any byte moves: at its fence, or in its get."""
         k, j = changed_job(before, after)
-        if before["rk"][k][j - 1]["st"] == "refused":  # the rank has dropped it; an open fence must start nothing
+        if (
+            before["rankJob"][k][j - 1]["state"] == "refused"
+        ):  # the rank has dropped it; an open fence must start nothing
             self._gates[k, j].decide(passes=True)
         elif self.job(j).kind is Kind.STORE:
             self._gates[k, j].decide(passes=False)
@@ -317,7 +319,7 @@ class ConnectorAdapter(core.Adapter):
     def do_RankFinish(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         call = self._calls[k, j]
-        if NO_STORE in after["rk"][k][j - 1]["bad"]:
+        if NO_STORE in after["rankJob"][k][j - 1]["bad"]:
             call.codes |= {position: Code.RPC_FAIL for position, code in call.codes.items() if code < 0}
         call.end()
 
@@ -327,7 +329,9 @@ class ConnectorAdapter(core.Adapter):
 
     def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
         k, j, _ = core.abandoned(before, after)
-        self.rank[k].poll(after_s=0.0 if before["rk"][k][j - 1]["st"] == "quar" else gated.LOAD_TIMEOUT_S)
+        self.rank[k].poll(
+            after_s=0.0 if before["rankJob"][k][j - 1]["state"] == "quarantined" else gated.LOAD_TIMEOUT_S
+        )
 
     def do_RankExpire(self, before: State, after: State) -> None:  # noqa: N802
         """The bound passes. Only then the thread comes back from its call or its fence, and must do nothing more."""

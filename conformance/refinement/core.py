@@ -57,8 +57,8 @@ class Adapter(abc.ABC):
 
     def __init__(self, state: State, bounds: Bounds) -> None:
         self.bounds = bounds
-        self.ranks = len(state["rk"])
-        self.blocks = len(state["ref"])
+        self.ranks = len(state["rankJob"])
+        self.blocks = len(state["refCount"])
         self.coarse = bounds.max_pinned < self.blocks
         """Whether frontier and retry are looked at together (`state.py`)."""
 
@@ -127,13 +127,13 @@ class Adapter(abc.ABC):
     # -- the scheduler process ---------------------------------------------
 
     def do_Arrive(self, before: State, after: State) -> None:  # noqa: N802 - the model's name
-        r = changed(before["rst"], after["rst"])
+        r = changed(before["status"], after["status"])
         name = str(r + 1)
-        self.requests[name] = world.new_request(name, [name_of(h) for h in after["rp"][r]])
+        self.requests[name] = world.new_request(name, [name_of(h) for h in after["prompt"][r]])
 
     def do_Compute(self, before: State, after: State) -> None:  # noqa: N802
         name = _scheduled(before, after)
-        done = before["full"][int(name) - 1]
+        done = before["fullBlocks"][int(name) - 1]
         self._allocate(before, after, name, done)
         self._compute(before, after, name, done)
 
@@ -147,7 +147,7 @@ class Adapter(abc.ABC):
 
     def do_AdmitLoad(self, before: State, after: State) -> None:  # noqa: N802
         name = _scheduled(before, after)
-        local = after["full"][int(name) - 1]
+        local = after["fullBlocks"][int(name) - 1]
         request, wanted = self.requests[name], len(self.tables[name]) - local
         offered, waits = self.side.match(request, local * BLOCK_SIZE)
         if (offered or 0) < wanted * BLOCK_SIZE:
@@ -167,13 +167,13 @@ class Adapter(abc.ABC):
         self.side.match(request, local * BLOCK_SIZE)
         self._allocate(before, after, name, local)
         self.side.admitted(request, 0)
-        self._compute(before, after, name, after["full"][int(name) - 1] - 1, sync_load=True)
+        self._compute(before, after, name, after["fullBlocks"][int(name) - 1] - 1, sync_load=True)
 
     def _allocate(self, before: State, after: State, name: str, done: int) -> None:
         """vLLM's `allocate_slots`: new blocks behind those that are `done`, and hashes for the blocks that the step fills."""
         r = int(name) - 1
-        self.pool.get_new_blocks([b for b in self.tables[name][done:] if b and b not in before["tbl"][r]])
-        self._hash(name, self.tables[name], done, after["full"][r])
+        self.pool.get_new_blocks([b for b in self.tables[name][done:] if b and b not in before["blockTable"][r]])
+        self._hash(name, self.tables[name], done, after["fullBlocks"][r])
 
     def _hash(self, name: str, table: Sequence[int], first: int, end: int) -> None:
         blocks = [self.pool.blocks[b] for b in table]
@@ -183,7 +183,11 @@ class Adapter(abc.ABC):
         """A block of a request is computed, or half of one, behind those that are done."""
         self.requests[name].num_computed_tokens = done * BLOCK_SIZE
         self._build(
-            before, after, name, max(1, int(after["full"][int(name) - 1] - done) * BLOCK_SIZE), sync_load=sync_load
+            before,
+            after,
+            name,
+            max(1, int(after["fullBlocks"][int(name) - 1] - done) * BLOCK_SIZE),
+            sync_load=sync_load,
         )
 
     def _build(self, before: State, after: State, name: str, tokens: int, *, sync_load: bool = False) -> None:
@@ -198,7 +202,7 @@ class Adapter(abc.ABC):
         for job in step.jobs:
             self.jobs[job.job_id] = job
             sent = after["job"][before["nextJob"] - 1] if before["nextJob"] <= len(after["job"]) else {"items": ()}
-            self.indices[job.job_id] = sorted(item["idx"] for item in sent["items"]) or [
+            self.indices[job.job_id] = sorted(item["index"] for item in sent["items"]) or [
                 *range(1, len(job.block_ids) + 1)
             ]
         self.pipe.append(step)
@@ -206,7 +210,7 @@ class Adapter(abc.ABC):
         self._launch(step)
 
     def do_EmptyStep(self, before: State, after: State) -> None:  # noqa: N802
-        if not self.side.has_open_jobs() and not any(s != "none" for s in before["rst"]):
+        if not self.side.has_open_jobs() and not any(s != "none" for s in before["status"]):
             raise Divergence("there is no request and kvledger has no push work, so core does not step")
         self._send(world.StepOutput({str(x) for x in before["preempted"]}), before, after)
 
@@ -220,7 +224,7 @@ class Adapter(abc.ABC):
     def do_TakeBack(self, before: State, after: State) -> None:  # noqa: N802
         """No state names the block. The slices have whole steps, and allocate the lowest free block."""
         (name,) = leaving(before, after, "running")
-        block = before["ref"].index(0) + 1
+        block = before["refCount"].index(0) + 1
         table = [*self.tables[name], block]
         self.pool.get_new_blocks([block])
         self._hash(name, table, len(table) - 1, len(table))
@@ -229,7 +233,7 @@ class Adapter(abc.ABC):
         self._expect_evicted(block)
 
     def do_KeepHash(self, before: State, after: State) -> None:  # noqa: N802
-        (block,) = self.pool.get_new_blocks([changed(before["cached"], after["cached"]) + 1])
+        (block,) = self.pool.get_new_blocks([changed(before["cachedHash"], after["cachedHash"]) + 1])
         block.block_hash = world.HASHED
 
     def _expect_evicted(self, block: int) -> None:
@@ -242,7 +246,7 @@ class Adapter(abc.ABC):
         self.do_Preempt(before, after)
 
     def do_Finish(self, before: State, after: State) -> None:  # noqa: N802
-        self.side.finished(self.requests[str(changed(before["rst"], after["rst"]) + 1)])
+        self.side.finished(self.requests[str(changed(before["status"], after["status"]) + 1)])
 
     do_Abort = do_Finish  # noqa: N815
 
@@ -259,16 +263,18 @@ class Adapter(abc.ABC):
     def do_UpdateFromOutput(self, before: State, after: State) -> None:  # noqa: N802
         self.pipe.pop(0)
         schedule = self._schedules.pop(0)
-        self._deliver(None if before["pipe"][0]["fate"] == "lost" else schedule, before, after)
+        self._deliver(None if before["pipeline"][0]["fate"] == "lost" else schedule, before, after)
         for block, (old, new) in enumerate(zip(before["mark"], after["mark"], strict=True), 1):
-            if (old["st"], new["st"]) == ("void", "none"):
+            if (old["state"], new["state"]) == ("void", "none"):
                 self._expect_evicted(block)
         self.just_loaded = {block: outputs - 1 for block, outputs in self.just_loaded.items() if outputs > 1}
-        for r, full in enumerate(after["full"]):  # of a load, what arrived counts as computed
-            if (full, after["rst"][r]) != (before["full"][r], before["rst"][r]):
+        for r, full in enumerate(after["fullBlocks"]):  # of a load, what arrived counts as computed
+            if (full, after["status"][r]) != (before["fullBlocks"][r], before["status"][r]):
                 self.requests[str(r + 1)].num_computed_tokens = full * BLOCK_SIZE
-                self._hash(str(r + 1), after["tbl"][r], before["full"][r], full)
-                self.just_loaded |= dict.fromkeys(after["tbl"][r][before["full"][r] : full], len(self.pipe) + 1)
+                self._hash(str(r + 1), after["blockTable"][r], before["fullBlocks"][r], full)
+                self.just_loaded |= dict.fromkeys(
+                    after["blockTable"][r][before["fullBlocks"][r] : full], len(self.pipe) + 1
+                )
 
     def do_StallTimeout(self, _before: State, _after: State) -> None:  # noqa: N802
         self.now += world.STALL_S + 1.0
@@ -287,40 +293,43 @@ class Adapter(abc.ABC):
 
 def leaving(before: State, after: State, *statuses: str) -> set[str]:
     """The requests that an action takes out of one of these statuses."""
-    changes = enumerate(zip(before["rst"], after["rst"], strict=True), 1)
+    changes = enumerate(zip(before["status"], after["status"], strict=True), 1)
     return {str(r) for r, (old, new) in changes if old in statuses and new != old}
 
 
 def polled(before: State, after: State) -> tuple[int, int]:
     """The rank that a `Poll` asks, and the step whose output takes the answer."""
-    slot = changed(before["pipe"], after["pipe"])
-    old, new = before["pipe"][slot], after["pipe"][slot]
-    (k,) = {word["rank"] for word in (new["rep"] - old["rep"]) | (new["cop"] - old["cop"])}
+    slot = changed(before["pipeline"], after["pipeline"])
+    old, new = before["pipeline"][slot], after["pipeline"][slot]
+    (k,) = {
+        word["rank"]
+        for word in (new["reported"] - old["reported"]) | (new["copiedOrAbandoned"] - old["copiedOrAbandoned"])
+    }
     return k - 1, slot
 
 
 def abandoned(before: State, after: State) -> tuple[int, int, int]:
     """The rank and the job of a `RankAbandon`, and the step whose output tells of it."""
-    slot = changed(before["pipe"], after["pipe"])
-    (word,) = after["pipe"][slot]["cop"] - before["pipe"][slot]["cop"]
+    slot = changed(before["pipeline"], after["pipeline"])
+    (word,) = after["pipeline"][slot]["copiedOrAbandoned"] - before["pipeline"][slot]["copiedOrAbandoned"]
     return word["rank"] - 1, word["job"], slot
 
 
 def moved(before: State, after: State) -> tuple[int, int, int]:
     """Rank, job and index of the transfer that an action ends."""
     (transfer,) = before["dma"] - after["dma"]
-    return transfer["rank"] - 1, transfer["job"], transfer["idx"]
+    return transfer["rank"] - 1, transfer["job"], transfer["index"]
 
 
 def moving(state: State, k: int, j: int) -> set[int]:
     """Indices of job `j` whose bytes may move on rank `k`, which counts from 0."""
-    return {t["idx"] for t in state["dma"] if (t["rank"], t["job"]) == (k + 1, j)}
+    return {t["index"] for t in state["dma"] if (t["rank"], t["job"]) == (k + 1, j)}
 
 
 def _tables(before: State, after: State) -> Iterator[tuple[str, list[int], list[int]]]:
     """Requests whose block tables may differ: the blocks in them before and after."""
-    if before["tbl"] != after["tbl"]:
-        for r, tables in enumerate(zip(before["tbl"], after["tbl"], strict=True), 1):
+    if before["blockTable"] != after["blockTable"]:
+        for r, tables in enumerate(zip(before["blockTable"], after["blockTable"], strict=True), 1):
             old, new = (_trimmed(table) for table in tables)
             yield str(r), old, new
 
@@ -342,8 +351,8 @@ def changed(before: Any, after: Any) -> int:
 
 def changed_job(before: State, after: State) -> tuple[int, int]:
     """The rank and the job whose life an action changes."""
-    k = changed(before["rk"], after["rk"])
-    return k, changed(before["rk"][k], after["rk"][k]) + 1
+    k = changed(before["rankJob"], after["rankJob"])
+    return k, changed(before["rankJob"][k], after["rankJob"][k]) + 1
 
 
 def changed_object(before: State, after: State) -> tuple[int, tuple[str, int]]:
@@ -354,15 +363,15 @@ def changed_object(before: State, after: State) -> tuple[int, tuple[str, int]]:
 
 def _scheduled(before: State, after: State) -> str:
     """Name of the request that the new step works for."""
-    slot = sum(s["on"] for s in before["pipe"])
-    return str(after["pipe"][slot]["req"])
+    slot = sum(s["inFlight"] for s in before["pipeline"])
+    return str(after["pipeline"][slot]["request"])
 
 
 def _local_prefix(before: State, after: State, name: str) -> int:
     """Blocks at the head of the new table that were in the prefix cache: core's local hit."""
     r = int(name) - 1
-    prompt, table = after["rp"][r], after["tbl"][r]
+    prompt, table = after["prompt"][r], after["blockTable"][r]
     count = 0
-    while count < len(prompt) - 1 and table[count] and before["cached"][table[count] - 1] == prompt[count]:
+    while count < len(prompt) - 1 and table[count] and before["cachedHash"][table[count] - 1] == prompt[count]:
         count += 1
     return count

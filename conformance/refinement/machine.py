@@ -191,7 +191,9 @@ def _take_each_kind(machine: type[Machine]) -> None:
     nearest: dict[object, tuple[int, ...]] = {}
     for number, (source, action, target) in enumerate(graph.edges):
         marks = zip(graph.state(source)["mark"], graph.state(target)["mark"], strict=True)
-        changes = sorted((old["st"], old["step"], new["st"]) for old, new in marks if old["st"] != new["st"])
+        changes = sorted(
+            (old["state"], old["step"], new["state"]) for old, new in marks if old["state"] != new["state"]
+        )
         nearest.setdefault((action, *changes), (*machine.paths[source], number))
     for path in nearest.values():
         walk = machine()

@@ -41,12 +41,12 @@ def _refused(attempt: Callable[[], Any]) -> bool:
 def _forbidden(adapter: LedgerAdapter, state: State) -> Iterator[Attempt]:
     for j, job in adapter.jobs.items():
         for k, rank in enumerate(adapter.rank):
-            yield from _on_rank(adapter, state["rk"][k][j - 1]["st"], job, k, rank)
-            yield from _report(adapter, state["led"][j - 1], job, k)
-        yield from _pins(adapter, state["led"][j - 1], job)
-    for r, tracker in enumerate(state["trk"], 1):
+            yield from _on_rank(adapter, state["rankJob"][k][j - 1]["state"], job, k, rank)
+            yield from _report(adapter, state["ledger"][j - 1], job, k)
+        yield from _pins(adapter, state["ledger"][j - 1], job)
+    for r, tracker in enumerate(state["tracker"], 1):
         yield from _emit(adapter, str(r), tracker)
-        if state["rst"][r - 1] != "none":
+        if state["status"][r - 1] != "none":
             yield from _hits(adapter, str(r), state)
 
 
@@ -62,7 +62,7 @@ def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedg
     if life != "held":
         forbidden += [("a refusal", lambda: rank.apply_verdicts((), [j]) != [])]
         forbidden += [("a confirmation", lambda: rank.apply_verdicts([j], ()) != [])]
-    if life not in ("running", "quar") or job.kind is Kind.STORE:
+    if life not in ("running", "quarantined") or job.kind is Kind.STORE:
         forbidden += [("abandon", lambda: rank.abandon(j))]
     if life != "running":
         forbidden += [("copied", lambda: rank.copied(j)), ("quarantine", lambda: rank.quarantine(j, (), now))]
@@ -74,14 +74,14 @@ def _on_rank(adapter: LedgerAdapter, life: str, job: Job, k: int, rank: RankLedg
         ]
     for name, attempt in forbidden:
         yield f"{name} of job {j} on rank {k}, where it is {life},", attempt
-    if life in ("running", "copied", "sending", "quar"):
+    if life in ("running", "copied", "sending", "quarantined"):
         yield f"expire of job {j} on rank {k} before its bound", lambda: rank.expire(now) != []
 
 
 def _report(adapter: LedgerAdapter, entry: State, job: Job, k: int) -> Iterator[Attempt]:
     j = job.job_id
     reports = [Report(job_id=j, ranks=(adapter.ranks,), result=Result.DONE)]
-    if entry["st"] != "live" or k + 1 in entry["rep"]:
+    if entry["state"] != "live" or k + 1 in entry["reported"]:
         reports.append(Report(job_id=j, ranks=(k,), result=Result.DONE))
     else:
         reports += [
@@ -94,7 +94,7 @@ def _report(adapter: LedgerAdapter, entry: State, job: Job, k: int) -> Iterator[
 
 
 def _pins(adapter: LedgerAdapter, entry: State, job: Job) -> Iterator[Attempt]:
-    if entry["st"] == "live" and entry["held"] and job.kind is Kind.STORE:
+    if entry["state"] == "live" and entry["held"] and job.kind is Kind.STORE:
         yield f"a second pin for job {job.job_id}", lambda: adapter.pins.pin(job.job_id, job.block_ids)
     else:
         yield f"a release of job {job.job_id}", lambda: adapter.pins.unpin(job.job_id)
@@ -103,9 +103,9 @@ def _pins(adapter: LedgerAdapter, entry: State, job: Job) -> Iterator[Attempt]:
 def _emit(adapter: LedgerAdapter, request: str, tracker: State) -> Iterator[Attempt]:
     ledger, now = adapter.ledger, adapter.now
     yield f"a store for {request} beyond its blocks", lambda: ledger.emit_store(request, 9, [0], [b"a"], now=now)
-    if tracker["gen"] == 0 or tracker["load"] in ("pending", "tainted"):
+    if tracker["generation"] == 0 or tracker["load"] in ("pending", "tainted"):
         yield f"a load for {request}", lambda: ledger.emit_load(request, [0], [b"a"], now=now)
-    if tracker["gen"] and tracker["load"] in ("pending", "tainted"):
+    if tracker["generation"] and tracker["load"] in ("pending", "tainted"):
         yield (
             f"a store for {request} on a load that is {tracker['load']}",
             lambda: ledger.emit_store(request, 1, [0], [b"?"], now=now) is not None,
@@ -114,11 +114,11 @@ def _emit(adapter: LedgerAdapter, request: str, tracker: State) -> Iterator[Atte
 
 def _hits(adapter: LedgerAdapter, name: str, state: State) -> Iterator[Attempt]:
     request, r = adapter.requests[name], int(name) - 1
-    if state["nohit"][r]:
+    if state["hitFailed"][r]:
         yield f"a hit offered to {name}, whose load failed,", lambda: bool(adapter.side.match(request, 0)[0])
-    generation = state["trk"][r]["gen"]  # none after a refused reset: an admission would begin one
+    generation = state["tracker"][r]["generation"]  # none after a refused reset: an admission would begin one
     asked = name in adapter.side.view().asked
-    if generation and request.num_computed_tokens and not asked and state["rst"][r] == "running":
+    if generation and request.num_computed_tokens and not asked and state["status"][r] == "running":
         yield (
             f"tokens accepted for {name} that nobody offered",
             lambda: adapter.side.admitted(request, BLOCK_SIZE),

@@ -22,7 +22,7 @@ LIVES = {
     "running": "running",
     "copied": "copied",
     "sending": "copied",
-    "quar": "quarantined",
+    "quarantined": "quarantined",
     "refused": "refused",
 }
 LOADS = {"loaded": "none"}
@@ -81,7 +81,7 @@ def forget_views() -> None:
 
 
 def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
-    live = {j: e for j, e in enumerate(state["led"], 1) if e["st"] == "live"}
+    live = {j: e for j, e in enumerate(state["ledger"], 1) if e["state"] == "live"}
     jobs = {}
     for j in live:
         job = state["job"][j - 1]
@@ -89,37 +89,46 @@ def _model_view(state: State, key_epoch: KeyEpoch, coarse: bool) -> View:
             continue
         items = story.items(job)
         indices = tuple(i - 1 for i, _, _ in items) if job["kind"] == "store" else ()
-        current = state["trk"][job["req"] - 1]["gen"] == job["gen"]
+        current = state["tracker"][job["request"] - 1]["generation"] == job["generation"]
         names = tuple(h.encode() for _, _, h in items)
         jobs[j] = (job["kind"], tuple(b for _, b, _ in items), names, indices, current)
     return View(
-        references=tuple(state["ref"]),
+        references=tuple(state["refCount"]),
         next_job=state["nextJob"],
-        open_jobs_and_who_reported={j: frozenset(k - 1 for k in e["rep"]) for j, e in live.items()},
-        who_copied={j: frozenset(k - 1 for k in e["cop"] - e["rep"]) for j, e in live.items()},
+        open_jobs_and_who_reported={j: frozenset(k - 1 for k in e["reported"]) for j, e in live.items()},
+        who_copied={j: frozenset(k - 1 for k in e["copiedOrAbandoned"] - e["reported"]) for j, e in live.items()},
         jobs=jobs,
         pins={j: e["held"] for j, e in live.items()},
-        known_stored=state["known"],
+        known_stored=state["knownStored"],
         mute=state["mute"],
         trackers={
             str(r): (
                 *_to_store(
-                    t["front"], frozenset(i - 1 for i in t["retry"]), coarse, state["rp"][r - 1], state["known"]
+                    t["frontier"],
+                    frozenset(i - 1 for i in t["retry"]),
+                    coarse,
+                    state["prompt"][r - 1],
+                    state["knownStored"],
                 ),
-                {i: n for i, n in enumerate(t["att"]) if n},
+                {i: n for i, n in enumerate(t["attempts"]) if n},
                 LOADS.get(t["load"], t["load"]),
             )
-            for r, t in enumerate(state["trk"], 1)
-            if t["gen"]
+            for r, t in enumerate(state["tracker"], 1)
+            if t["generation"]
         },
-        requests_whose_hit_failed=frozenset(str(r) for r, gone in enumerate(state["nohit"], 1) if gone),
-        jobs_of_steps=[step["jobs"] for step in state["pipe"] if step["on"]],
-        held_by_ranks=[frozenset(j for j, e in enumerate(row, 1) if e["st"] == "held") for row in state["rk"]],
-        jobs_of_ranks=[{j: LIVES[e["st"]] for j, e in enumerate(row, 1) if e["st"] in LIVES} for row in state["rk"]],
-        unread_reports=[
-            {j: tuple(sorted(e["bad"])) for j, e in enumerate(row, 1) if e["st"] == "ready"} for row in state["rk"]
+        requests_whose_hit_failed=frozenset(str(r) for r, gone in enumerate(state["hitFailed"], 1) if gone),
+        jobs_of_steps=[step["jobs"] for step in state["pipeline"] if step["inFlight"]],
+        held_by_ranks=[frozenset(j for j, e in enumerate(row, 1) if e["state"] == "held") for row in state["rankJob"]],
+        jobs_of_ranks=[
+            {j: LIVES[e["state"]] for j, e in enumerate(row, 1) if e["state"] in LIVES} for row in state["rankJob"]
         ],
-        untold_copies=[frozenset(j for j, e in enumerate(row, 1) if e["st"] == "copied") for row in state["rk"]],
+        unread_reports=[
+            {j: tuple(sorted(e["bad"])) for j, e in enumerate(row, 1) if e["state"] == "ready"}
+            for row in state["rankJob"]
+        ],
+        untold_copies=[
+            frozenset(j for j, e in enumerate(row, 1) if e["state"] == "copied") for row in state["rankJob"]
+        ],
         found_by_a_lookup={
             (k, h): None if content[0] == "none" else content
             for k, shard in enumerate(state["store"])
@@ -200,9 +209,9 @@ def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_k
 
 def _wrong_marks(adapter: Adapter, marks: Mapping[int, str], state: State) -> list[str]:
     return [
-        f"mark of block {block}: {found}, model {mark['st']}"
+        f"mark of block {block}: {found}, model {mark['state']}"
         for block, mark in enumerate(state["mark"], 1)
-        if (found := marks.get(block, "none")) not in _fitting_marks(adapter, block, mark["st"])
+        if (found := marks.get(block, "none")) not in _fitting_marks(adapter, block, mark["state"])
     ]
 
 
@@ -237,10 +246,10 @@ def _plain(value: Any) -> str:
 
 def answers(adapter: Adapter, state: State) -> list[str]:
     """Where the answers that kvledger gives to core differ from the model's `HasPending…`."""
-    live = [e for e in state["led"] if e["st"] == "live"]
-    stores = [e for e, job in zip(state["led"], state["job"], strict=True) if e in live and job["kind"] != "load"]
+    live = [e for e in state["ledger"] if e["state"] == "live"]
+    stores = [e for e, job in zip(state["ledger"], state["job"], strict=True) if e in live and job["kind"] != "load"]
     pins = {b: sum(b in e["held"] for e in stores) for e in stores for b in e["held"]}
-    frees = not state["stalled"] and any(state["ref"][b - 1] == count for b, count in pins.items())
+    frees = not state["stalled"] and any(state["refCount"][b - 1] == count for b, count in pins.items())
     wrong = []
     if adapter.side.has_pending_block_frees() != frees:
         wrong.append(f"has_pending_block_frees: {not frees}, model {frees}")

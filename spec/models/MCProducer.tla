@@ -11,8 +11,8 @@ EXTENDS MCRefineInd
 
 (* CODE  LoadFences.bind records the fence, before the forward of the load's own step; await_blocks waits for it.
    SIMPLIFIED the whole load waits.  A staged load fills its slots earlier, and only its copy into the blocks waits. *)
-LoadFencePassed(k, j) == \A s \in Slots : j \in pipe[s].jobs => fwd[k] >= s - 1
-StartsLoad(k, j) == job[j].kind = "load" /\ rk[k][j].st = "queued" /\ rk'[k][j].st = "running"
+LoadFencePassed(k, j) == \A s \in Slots : j \in pipeline[s].jobs => forwarded[k] >= s - 1
+StartsLoad(k, j) == job[j].kind = "load" /\ rankJob[k][j].state = "queued" /\ rankJob'[k][j].state = "running"
 FencedNext == Next /\ \A k \in Ranks, j \in JobIds : StartsLoad(k, j) => LoadFencePassed(k, j)
 
 (* MooncakeStoreInd admits no load into a busy block.  So here a block counts as busy only while a load fills it.
@@ -22,5 +22,5 @@ FencedMapped == [Mapped EXCEPT !.busy = [k \in Ranks |-> @[k] \cap Filled(k)]]
 FencedSpec == Init /\ ind = FencedMapped /\ [][FencedNext /\ ind' = FencedMapped']_<<vars, ind>>
 
 (* A wrong fence, for the mutants. *)
-OnlyLaunched(k, j) == \A s \in Slots : j \in pipe[s].jobs => hooked[k] >= s - 1
+OnlyLaunched(k, j) == \A s \in Slots : j \in pipeline[s].jobs => accepted[k] >= s - 1
 =============================================================================

@@ -4,10 +4,10 @@
 EXTENDS MCMutants
 
 Arrivals ==
-  UNION {{<<k, j, Key(j, x), mem[k][x.block]>> :
-            x \in {x \in job[j].items : Transfer(k, j, x.idx) \notin dma /\ x.idx \notin rk[k][j].bad}} :
+  UNION {{<<k, j, Key(j, x), memory[k][x.block]>> :
+            x \in {x \in job[j].items : Transfer(k, j, x.index) \notin dma /\ x.index \notin rankJob[k][j].bad}} :
          <<k, j>> \in {<<n, l>> \in Ranks \X JobIds : /\ job[l].kind = "load"
-                                                     /\ rk[n][l].st \in {"running", "quar", "ready", "sent"}}}
+                                                     /\ rankJob[n][l].state \in {"running", "quarantined", "ready", "sent"}}}
 Abs == INSTANCE MooncakeStoreAbs WITH Shards <- Ranks, Readers <- JobIds, Nothing <- NoObj, pub <- store, ans <- Arrivals
 
 (* Every hit returns the bytes last published under its key, on every rank, whatever else goes on. *)

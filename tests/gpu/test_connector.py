@@ -115,8 +115,8 @@ def test_the_engine_follows_a_trace_to_each_action_of_the_model(store, name, see
 
 
 def another_prompt_waits_for_a_copy(state):
-    waits = (state["rst"][0], state["rp"][0]) == ("waiting", ("c",))
-    return waits and any(jobs[0]["st"] == "queued" for jobs in state["rk"])
+    waits = (state["status"][0], state["prompt"][0]) == ("waiting", ("c",))
+    return waits and any(jobs[0]["state"] == "queued" for jobs in state["rankJob"])
 
 
 def the_job_is_a_save(state):

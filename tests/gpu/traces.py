@@ -28,10 +28,10 @@ class EngineAdapter:
     def __init__(self, stack, store, start, bounds):
         self._store, self._prefix = store, f"trace{next(_numbers)}"
         self._settings = {
-            "ranks": len(start["rk"]),
-            "num_blocks": len(start["ref"]) + 1,
+            "ranks": len(start["rankJob"]),
+            "num_blocks": len(start["refCount"]) + 1,
             "max_num_batched_tokens": BLOCK_SIZE,
-            "max_num_seqs": len(start["rst"]),
+            "max_num_seqs": len(start["status"]),
             "max_pinned_blocks": bounds.max_pinned,
         }
         self.engine = stack.enter_context(device_engine(store, self._prefix, **self._settings))
@@ -42,13 +42,13 @@ class EngineAdapter:
         match action:
             case "Arrive":
                 name = _request(before, after)
-                self.engine.add(name, prompt_tokens(after["rp"][int(name) - 1], 0, BLOCK_SIZE))
+                self.engine.add(name, prompt_tokens(after["prompt"][int(name) - 1], 0, BLOCK_SIZE))
             case "Finish":
                 self.engine.abort(_request(before, after))
             case "Preempt":
                 self._preempt(_request(before, after))
             case "AdmitCompute" | "AdmitLoad":
-                self._put_first(str(after["pipe"][0]["req"]))
+                self._put_first(str(after["pipeline"][0]["request"]))
                 self._schedule()
             case "Compute" | "EmptyStep":
                 self._schedule()
@@ -120,14 +120,18 @@ class EngineAdapter:
         ledger = self.engine.connector.scheduler_side.view().ledger
         tables = self.engine.tables()
         pairs = {
-            "references": (sorted(block.ref_cnt for block in self.engine.pool.blocks[1:]), sorted(state["ref"])),
+            "references": (sorted(block.ref_cnt for block in self.engine.pool.blocks[1:]), sorted(state["refCount"])),
             "blocks of each request": (
-                [len(tables.get(str(number), ())) for number, _ in enumerate(state["tbl"], 1)],
-                [sum(map(bool, table)) for table in state["tbl"]],
+                [len(tables.get(str(number), ())) for number, _ in enumerate(state["blockTable"], 1)],
+                [sum(map(bool, table)) for table in state["blockTable"]],
             ),
             "pins and reports of the open jobs": (
                 {j: (len(job.held), {rank + 1 for rank in job.rep}) for j, job in ledger.led.items()},
-                {j: (len(job["held"]), job["rep"]) for j, job in enumerate(state["led"], 1) if job["st"] == "live"},
+                {
+                    j: (len(job["held"]), job["reported"])
+                    for j, job in enumerate(state["ledger"], 1)
+                    if job["state"] == "live"
+                },
             ),
             "objects in Mooncake": (
                 len(self.engine.stored_keys()),
@@ -154,22 +158,22 @@ class EngineAdapter:
 
 
 def _request(before, after):
-    return str(changed(before["rst"], after["rst"]) + 1)
+    return str(changed(before["status"], after["status"]) + 1)
 
 
 def _vllm_can_take(action, before, after, bounds):
     """The model allows more than vLLM's scheduler does."""
     if action == "ForeignPut":  # a lookup may begin at the arrival
-        return set(before["rst"]) == {"none"}
+        return set(before["status"]) == {"none"}
     if action == "Preempt":  # behind its load, a request still waits until it computes
-        request = changed(before["rst"], after["rst"])
-        return before["full"][request] == len(before["rp"][request])
+        request = changed(before["status"], after["status"])
+        return before["fullBlocks"][request] == len(before["prompt"][request])
     if action not in ("AdmitCompute", "Compute"):
         return True
     if before["nextJob"] > bounds.max_job:  # only the model runs out of jobs
         return False
-    request = after["pipe"][0]["req"] - 1
-    prompt, position = after["rp"][request], after["full"][request]
+    request = after["pipeline"][0]["request"] - 1
+    prompt, position = after["prompt"][request], after["fullBlocks"][request]
     is_stored = all(shard[prompt[position - 1], 0][0] != "none" for shard in before["store"])
     declines_a_hit = action == "AdmitCompute" and position < len(prompt) and is_stored
     return not declines_a_hit

@@ -43,5 +43,5 @@ def test_every_variable_of_the_model_is_in_the_dictionary() -> None:
     text = (ROOT / "spec" / "MooncakeStoreTypes.tla").read_text(encoding="utf-8")
     block = re.sub(r"\\\*.*", "", text[text.index("\nVARIABLES\n") : text.index("\ncoreVars ==")])
     variables = set(re.findall(r"\w+", block)) - {"VARIABLES"}
-    assert {"trk", "led", "nohit", "store"} <= variables
+    assert {"tracker", "ledger", "hitFailed", "store"} <= variables
     assert {v for v in variables if f"`{v}`" not in rows("## The dictionary")} == set()

@@ -11,27 +11,27 @@ from conformance.model import lint, main, manifest, readme, story
 from conformance.tla import cfg, java, tlc, value
 from conformance.tla.tlc import SPEC
 
-STEP_1 = """/\\ rst = <<"waiting">>
-/\\ rp = << <<"a", "b">> >>
-/\\ rgen = <<0>>
-/\\ tbl = <<<<0, 0>>>>
-/\\ ref = <<0, 0>>
-/\\ led = <<[st |-> "none", held |-> {}, rep |-> {}, cnt |-> 0, bad |-> {}, verdict |-> "none"]>>
-/\\ job = <<[kind |-> "none", req |-> 0, gen |-> 0, sync |-> FALSE, epoch |-> 0, items |-> {}]>>
-/\\ trk = <<[gen |-> 0, front |-> 0, retry |-> {}, load |-> "none", att |-> <<0, 0>>]>>
-/\\ rk = <<<<[st |-> "none", bad |-> {}]>>>>
-/\\ pipe = <<[on |-> FALSE, req |-> 0, wr |-> {}, rd |-> {}, jobs |-> {}, rep |-> {}]>>
-/\\ mem = << << <<"junk", 0>>, <<"junk", 0>> >> >>
+STEP_1 = """/\\ status = <<"waiting">>
+/\\ prompt = << <<"a", "b">> >>
+/\\ currentGeneration = <<0>>
+/\\ blockTable = <<<<0, 0>>>>
+/\\ refCount = <<0, 0>>
+/\\ ledger = <<[state |-> "none", held |-> {}, reported |-> {}, reportCount |-> 0, bad |-> {}, verdict |-> "none"]>>
+/\\ job = <<[kind |-> "none", request |-> 0, generation |-> 0, sync |-> FALSE, epoch |-> 0, items |-> {}]>>
+/\\ tracker = <<[generation |-> 0, frontier |-> 0, retry |-> {}, load |-> "none", attempts |-> <<0, 0>>]>>
+/\\ rankJob = <<<<[state |-> "none", bad |-> {}]>>>>
+/\\ pipeline = <<[inFlight |-> FALSE, request |-> 0, writes |-> {}, reads |-> {}, jobs |-> {}, reported |-> {}]>>
+/\\ memory = << << <<"junk", 0>>, <<"junk", 0>> >> >>
 /\\ dma = {}
 /\\ store = <<(<<"a", 0>> :> <<"none", 0>>)>>"""
 STEP_2 = (
     STEP_1.replace('<<"waiting">>', '<<"running">>')
-    .replace("rgen = <<0>>", "rgen = <<1>>")
+    .replace("currentGeneration = <<0>>", "currentGeneration = <<1>>")
     .replace("<<<<0, 0>>>>", "<<<<2, 0>>>>")
-    .replace("ref = <<0, 0>>", "ref = <<0, 2>>")
-    .replace('st |-> "none", held |-> {}', 'st |-> "live", held |-> {2}')
-    .replace('kind |-> "none", req |-> 0, gen |-> 0', 'kind |-> "store", req |-> 1, gen |-> 1')
-    .replace("items |-> {}", 'items |-> {[idx |-> 1, block |-> 2, hash |-> "a"]}')
+    .replace("refCount = <<0, 0>>", "refCount = <<0, 2>>")
+    .replace('state |-> "none", held |-> {}', 'state |-> "live", held |-> {2}')
+    .replace('kind |-> "none", request |-> 0, generation |-> 0', 'kind |-> "store", request |-> 1, generation |-> 1')
+    .replace("items |-> {}", 'items |-> {[index |-> 1, block |-> 2, hash |-> "a"]}')
     .replace(':> <<"none", 0>>', ':> <<"junk", 0>>')
 )
 OUTPUT = f"""TLC2 Version 2.15
@@ -62,7 +62,7 @@ The depth of the complete state graph search is 2.
         ("1..3", frozenset({1, 2, 3})),
         ("3..2", frozenset()),
         ('{<<1, "a">>, <<2, "b">>}', frozenset({(1, "a"), (2, "b")})),
-        ('[st |-> "live", held |-> {1, 2}]', {"st": "live", "held": frozenset({1, 2})}),
+        ('[state |-> "live", held |-> {1, 2}]', {"state": "live", "held": frozenset({1, 2})}),
         ('(<<"a", 0>> :> 1 @@ <<"b", 0>> :> 2)', {("a", 0): 1, ("b", 0): 2}),
         ("(0 :> <<1,\n 2>>)", {0: (1, 2)}),
     ],

@@ -37,9 +37,12 @@ def test_the_good_model_holds_what_it_copies():
     example = KEPT["no-pins-poison"]
     steps = []
     for action, state in example.steps[:8]:
-        (entry,) = state["led"]
+        (entry,) = state["ledger"]
         steps.append(
-            (action, {**state, "led": ({**entry, "held": frozenset({1}) if entry["st"] == "live" else frozenset()},)})
+            (
+                action,
+                {**state, "ledger": ({**entry, "held": frozenset({1}) if entry["state"] == "live" else frozenset()},)},
+            )
         )
     line = from_json(timeline.draw(steps, example.breaks, "", ""))
     assert "unsafe" not in {held.what for held in [*line._since, *(span[0] for span in line.spans)]}

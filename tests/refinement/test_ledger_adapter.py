@@ -10,34 +10,47 @@ from conformance.tla.value import Fun
 
 BOUNDS = Bounds(max_pinned=2, max_attempts=1, max_job=1, depth=1, staged=False, slides=False)
 NO_STEP = {
-    "on": False,
-    "req": 0,
+    "inFlight": False,
+    "request": 0,
     "fate": "good",
-    "wr": frozenset(),
-    "rd": frozenset(),
+    "writes": frozenset(),
+    "reads": frozenset(),
     "jobs": frozenset(),
-    "rep": frozenset(),
-    "cop": frozenset(),
+    "reported": frozenset(),
+    "copiedOrAbandoned": frozenset(),
 }
-NO_LED = {"st": "none", "held": frozenset(), "rep": frozenset(), "cnt": 0, "cop": frozenset(), "bad": frozenset()}
-NO_RK = {"st": "none", "bad": frozenset(), "slot": (("none", 0),)}
-NO_JOB = {"kind": "none", "req": 0, "gen": 0, "epoch": 0, "items": frozenset()}
-NO_MARK = {"st": "none", "step": 0}
-NO_TRACKER = {"gen": 0, "front": 0, "retry": frozenset(), "load": "none", "att": (0,)}
+NO_LED = {
+    "state": "none",
+    "held": frozenset(),
+    "reported": frozenset(),
+    "reportCount": 0,
+    "copiedOrAbandoned": frozenset(),
+    "bad": frozenset(),
+}
+NO_RK = {"state": "none", "bad": frozenset(), "slot": (("none", 0),)}
+NO_JOB = {"kind": "none", "request": 0, "generation": 0, "epoch": 0, "items": frozenset()}
+NO_MARK = {"state": "none", "step": 0}
+NO_TRACKER = {"generation": 0, "frontier": 0, "retry": frozenset(), "load": "none", "attempts": (0,)}
 START = {
-    "rst": ("none",), "rp": (("a",),), "rgen": (0,), "full": (0,), "tbl": ((0,),), "ref": (0, 0), "cached": ("none", "none"),
-    "preempted": frozenset(), "owed": 0, "pipe": (NO_STEP,), "calm": False, "epoch": 0, "trk": (NO_TRACKER,), "nextJob": 1,
-    "job": (NO_JOB,), "led": (NO_LED,), "known": frozenset(), "nohit": (False,), "stalled": False, "mute": False,
-    "hooked": (0,), "polled": (0,), "fwd": (0,), "rk": ((NO_RK,),), "mem": ((("junk", 0), ("junk", 0)),), "dma": frozenset(),
+    "status": ("none",), "prompt": (("a",),), "currentGeneration": (0,), "fullBlocks": (0,), "blockTable": ((0,),), "refCount": (0, 0), "cachedHash": ("none", "none"),
+    "preempted": frozenset(), "makingRoomFor": 0, "pipeline": (NO_STEP,), "calm": False, "epoch": 0, "tracker": (NO_TRACKER,), "nextJob": 1,
+    "job": (NO_JOB,), "ledger": (NO_LED,), "knownStored": frozenset(), "hitFailed": (False,), "stalled": False, "mute": False,
+    "accepted": (0,), "polled": (0,), "forwarded": (0,), "rankJob": ((NO_RK,),), "memory": ((("junk", 0), ("junk", 0)),), "dma": frozenset(),
     "store": ({("a", 0): ("none", 0)},), "mark": (NO_MARK, NO_MARK),
 }  # fmt: skip
-WAITING = {**START, "rst": ("waiting",)}
-SENT = {**NO_STEP, "on": True, "req": 1, "wr": frozenset({Fun(block=1, hash="a")}), "jobs": frozenset({1})}
+WAITING = {**START, "status": ("waiting",)}
+SENT = {
+    **NO_STEP,
+    "inFlight": True,
+    "request": 1,
+    "writes": frozenset({Fun(block=1, hash="a")}),
+    "jobs": frozenset({1}),
+}
 ADMITTED = {
-    **START, "rst": ("running",), "rgen": (1,), "full": (1,), "tbl": ((1,),), "ref": (2, 0), "pipe": (SENT,), "nextJob": 2,
-    "trk": ({**NO_TRACKER, "gen": 1, "front": 1},), "led": ({**NO_LED, "st": "live", "held": frozenset({1})},),
-    "job": ({**NO_JOB, "kind": "store", "req": 1, "gen": 1, "items": frozenset({Fun(idx=1, block=1, hash="a")})},),
-    "mark": ({"st": "promised", "step": 1}, NO_MARK),
+    **START, "status": ("running",), "currentGeneration": (1,), "fullBlocks": (1,), "blockTable": ((1,),), "refCount": (2, 0), "pipeline": (SENT,), "nextJob": 2,
+    "tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1},), "ledger": ({**NO_LED, "state": "live", "held": frozenset({1})},),
+    "job": ({**NO_JOB, "kind": "store", "request": 1, "generation": 1, "items": frozenset({Fun(index=1, block=1, hash="a")})},),
+    "mark": ({"state": "promised", "step": 1}, NO_MARK),
 }  # fmt: skip
 
 
@@ -51,7 +64,7 @@ def adapter() -> LedgerAdapter:
 
 def hold_and_confirm(adapter):
     for action in ("RankAccept", "UpdateFromOutput", "EmptyStep", "RankAccept"):
-        adapter.do(action, ADMITTED, {**ADMITTED, "hooked": (1,)})
+        adapter.do(action, ADMITTED, {**ADMITTED, "accepted": (1,)})
 
 
 def test_admission_leads_to_the_model_s_state(adapter):
@@ -63,27 +76,30 @@ def test_admission_leads_to_the_model_s_state(adapter):
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"ref": (1, 0)}, "block 1 has 2 references, held by kvledger, model 1"),
-        ({"ref": (2, 1)}, "block 2 has 0 references, not held by kvledger, model 1"),
+        ({"refCount": (1, 0)}, "block 1 has 2 references, held by kvledger, model 1"),
+        ({"refCount": (2, 1)}, "block 2 has 0 references, not held by kvledger, model 1"),
         ({"nextJob": 3}, "next job: 2, model 3"),
-        ({"known": frozenset("a")}, "known stored: {}, model {'a'}"),
+        ({"knownStored": frozenset("a")}, "known stored: {}, model {'a'}"),
         ({"mute": True}, "mute: False, model True"),
-        ({"nohit": (True,)}, "requests whose hit failed"),
-        ({"trk": ({**NO_TRACKER, "gen": 1, "front": 0},)}, "trackers"),
-        ({"trk": ({**NO_TRACKER, "gen": 1, "front": 1, "att": (1,)},)}, "trackers"),
-        ({"trk": ({**NO_TRACKER, "gen": 2, "front": 1},)}, "jobs"),
-        ({"led": ({**NO_LED, "st": "live"},)}, "pins"),
+        ({"hitFailed": (True,)}, "requests whose hit failed"),
+        ({"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 0},)}, "trackers"),
+        ({"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1, "attempts": (1,)},)}, "trackers"),
+        ({"tracker": ({**NO_TRACKER, "generation": 2, "frontier": 1},)}, "jobs"),
+        ({"ledger": ({**NO_LED, "state": "live"},)}, "pins"),
         (
-            {"led": ({**NO_LED, "st": "live", "held": frozenset({1}), "rep": frozenset({1})},)},
+            {"ledger": ({**NO_LED, "state": "live", "held": frozenset({1}), "reported": frozenset({1})},)},
             "open jobs and who reported",
         ),
-        ({"led": ({**NO_LED, "st": "live", "held": frozenset({1}), "cop": frozenset({1})},)}, "who copied"),
-        ({"rk": (({**NO_RK, "st": "queued"},),)}, "jobs of ranks"),
-        ({"rk": (({**NO_RK, "st": "held"},),)}, "held by ranks"),
-        ({"rk": (({**NO_RK, "st": "refused"},),)}, "jobs of ranks"),
+        (
+            {"ledger": ({**NO_LED, "state": "live", "held": frozenset({1}), "copiedOrAbandoned": frozenset({1})},)},
+            "who copied",
+        ),
+        ({"rankJob": (({**NO_RK, "state": "queued"},),)}, "jobs of ranks"),
+        ({"rankJob": (({**NO_RK, "state": "held"},),)}, "held by ranks"),
+        ({"rankJob": (({**NO_RK, "state": "refused"},),)}, "jobs of ranks"),
         ({"mark": (NO_MARK, NO_MARK)}, "mark of block 1: promised, model none"),
-        ({"mark": ({"st": "confirmed", "step": 0}, NO_MARK)}, "mark of block 1: promised, model confirmed"),
-        ({"rk": (({**NO_RK, "st": "ready"},),)}, "unread reports"),
+        ({"mark": ({"state": "confirmed", "step": 0}, NO_MARK)}, "mark of block 1: promised, model confirmed"),
+        ({"rankJob": (({**NO_RK, "state": "ready"},),)}, "unread reports"),
         ({"store": ({("a", 0): ("a", 0)},)}, "found by a lookup"),
     ],
 )
@@ -115,12 +131,12 @@ def test_step_that_core_would_not_take_is_a_divergence():
 
 def test_a_bound_does_not_pass_while_bytes_move(adapter):
     hold_and_confirm(adapter)
-    queued, running, ready = (({"st": s, "bad": frozenset[int]()},) for s in ("queued", "running", "ready"))
-    adapter.do("RankStart", {**ADMITTED, "rk": (queued,)}, {**ADMITTED, "rk": (running,)})
-    moving = {**ADMITTED, "rk": (running,), "dma": frozenset({Fun(rank=1, job=1, idx=1)})}
+    queued, running, ready = (({"state": s, "bad": frozenset[int]()},) for s in ("queued", "running", "ready"))
+    adapter.do("RankStart", {**ADMITTED, "rankJob": (queued,)}, {**ADMITTED, "rankJob": (running,)})
+    moving = {**ADMITTED, "rankJob": (running,), "dma": frozenset({Fun(rank=1, job=1, idx=1)})}
     with pytest.raises(Divergence, match="its bytes move"):
-        adapter.do("RankExpire", moving, {**moving, "rk": (ready,)})
-    adapter.do("RankExpire", {**moving, "dma": frozenset()}, {**moving, "rk": (ready,)})
+        adapter.do("RankExpire", moving, {**moving, "rankJob": (ready,)})
+    adapter.do("RankExpire", {**moving, "dma": frozenset()}, {**moving, "rankJob": (ready,)})
 
 
 def test_pool_refuses_to_free_what_nobody_holds():

@@ -84,7 +84,7 @@ def test_a_load_that_writes_after_it_was_given_up_is_found():
     *path, give_up = next(
         (*made.paths[source], number)
         for number, (source, action, _) in enumerate(pieces.edges)
-        if action == "RankExpire" and ("a", 0) in pieces.state(source)["mem"][0]
+        if action == "RankExpire" and ("a", 0) in pieces.state(source)["memory"][0]
     )
     with mock.patch.object(RankContext, "check_active"), contextlib.ExitStack() as stack:
         stack.callback((walk := made()).teardown)

@@ -1,6 +1,6 @@
 """Hashes that every rank is known to have stored, within a bound.
 
-What may live here: the set and its bound. Model: the variable `known`, properties `KnownIsStored` and `MissForgets`.
+What may live here: the set and its bound. Model: the variable `knownStored`, properties `KnownIsStored` and `MissForgets`.
 A wrong entry costs a hit, never data: entries go when a lookup misses them, on reset, and the older half of them when
 the younger half is full. Only an answer of the store makes an entry young: a save, a load or a recheck. A use proves nothing.
 """

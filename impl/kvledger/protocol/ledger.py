@@ -3,8 +3,8 @@
 What may live here: the scheduler-side actions of the model, under their names. No clock (`now` is an argument), no
 vLLM object (the adapter passes ids in and takes jobs and released blocks out).
 Spec: `BeginGeneration`, `EndGeneration`, `EmitLoad`, `EmitStore`, `ApplyCopied`, `ApplyAbandoned`, `ApplyReport`, `SiblingLoads`,
-`Reset`. Variables: `led` and `job` are `OpenJob` (settled ones are forgotten), `trk` is `Tracker`, `nohit` the failed hits,
-`known` is in `Selection`.
+`Reset`. Variables: `ledger` and `job` are `OpenJob` (settled ones are forgotten), `tracker` is `Tracker`,
+`hitFailed` has the failed hits, and `knownStored` is in `Selection`.
 Invariants: job ids only grow; a job is settled exactly when every rank has reported once; its pins are released when no
 rank reads its blocks any more, and only then; a result of an older generation changes no tracker.
 """

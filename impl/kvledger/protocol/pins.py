@@ -1,6 +1,6 @@
 """Pins: which job holds a block-pool reference on which blocks.
 
-What may live here: the table and its counts. Model: `held` of an entry of `led`, the operator `Pins`; `EmitStore` pins,
+What may live here: the table and its counts. Model: `held` of an entry of `ledger`, the operator `Pins`; `EmitStore` pins,
 the `ApplyReport` that settles a job unpins, `WithinBudget` is `fits`. Invariants: a job pins once and unpins once;
 `blocks()` counts for each block the open jobs that pinned it; no more than `max_blocks` distinct blocks are pinned.
 """

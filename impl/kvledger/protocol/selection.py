@@ -1,7 +1,8 @@
 """Which blocks of a request are to be stored now.
 
 What may live here: the choice that `EmitStore` makes, and what `AfterReports` says of another try. Model: the variable
-`known`, and of a tracker `front`, `retry` and `att`. Invariants: a hash is written by one open job at a time; every block
+`knownStored`, and of a tracker `frontier`, `retry` and `attempts`.
+Invariants: a hash is written by one open job at a time; every block
 below a tracker's frontier was issued, is known to be stored, or is to be tried again; what waits for room in the budget
 is not passed over.
 """

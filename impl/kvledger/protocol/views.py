@@ -1,7 +1,7 @@
 """The state in the model's words: frozen values that `Ledger.view()` and `RankLedger.view()` return.
 
 What may live here: values. They are the one abstraction function: tours, the machine and the model's
-predicates read them, and nothing else of a ledger's inside. Field names are the model's variables.
+predicates read them, and nothing else of a ledger's inside. The field names are short forms of the model's variables.
 """
 
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ from kvledger.protocol.tracker import Load
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OpenJobView:
-    """`job` and its entry of `led`. `items[p]` is the request's block index of position p (stores)."""
+    """`job` and its entry of the model's `ledger`. `items[p]` is the request's block index of position p (stores)."""
 
     job: Job
     req: str
@@ -28,7 +28,7 @@ class OpenJobView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrackerView:
-    """One entry of `trk`. `att` counts failed attempts per block index; `job` is the load's."""
+    """One entry of the model's `tracker`. `att` counts failed attempts per block index; `job` is the load's."""
 
     gen: int
     front: int
@@ -40,7 +40,10 @@ class TrackerView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerView:
-    """The scheduler side's variables. `led` also holds `job`; `pins` counts our references per block."""
+    """The scheduler side's variables. `led` is `ledger` with `job`, `trk` is `tracker`, and `nohit` is `hitFailed`.
+
+    `pins` counts our references per block.
+    """
 
     next_job: int
     epoch: str
@@ -53,7 +56,7 @@ class LedgerView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankView:
-    """One row of `rk`: lives of open jobs, jobs that are over (as far as they are remembered), what is not handed out."""
+    """One row of `rankJob`: lives of open jobs, jobs that are over (as far as they are remembered), what is not handed out."""
 
     lives: Mapping[int, Life]
     over: frozenset[int]
