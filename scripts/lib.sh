@@ -10,7 +10,7 @@ readonly ROOT
 readonly WITH_CUDA=${KVLEDGER_DEV_CUDA:-}
 readonly VENV="${KVLEDGER_DEV_VENV:-$ROOT/.venv}${WITH_CUDA:+-cuda}"
 readonly LOG="$ROOT/.cache/setup.log"
-readonly NEWEST_PYTHON=3.14
+readonly NEWEST_PYTHON=3.14 ANY_PYTHON=3.99
 # Mooncake's wheel without CUDA exists for no Python after 3.13.
 if [ -n "$WITH_CUDA" ]; then readonly NEWEST_FOR_SETUP=$NEWEST_PYTHON; else readonly NEWEST_FOR_SETUP=3.13; fi
 readonly PYTHONS=(python3 python3.14 python3.13 python3.12 python3.11)
@@ -41,7 +41,7 @@ install_packages() {
     say "      installing system packages: $*"
     { "${root[@]}" apt-get update -q && "${root[@]}" env DEBIAN_FRONTEND=noninteractive \
         apt-get install -y -q --no-install-recommends "$@"; } >>"$LOG" 2>&1 ||
-        fail "$EXIT_SETUP" "apt-get could not install $*" "see $LOG" "install them by hand, then run ./dev setup"
+        fail "$EXIT_SETUP" "apt-get could not install $*" "see $LOG" "install them by hand, then repeat the command"
 }
 
 # is_python COMMAND NEWEST: whether it runs, and is a Python from 3.11 to NEWEST.
@@ -49,9 +49,9 @@ is_python() {
     "$1" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (${2/./, }))" 2>/dev/null
 }
 
-# Prints a Python of at least 3.11, which is enough for a help text: $PYTHON, or the first that fits.
+# Prints a Python of at least 3.11, which is enough for a help text, TLC and the solvers: $PYTHON, or the first that fits.
 find_python() {
-    first_python 3.99 || fail "$EXIT_MISSING" "no Python 3.11 or newer" "tried ${PYTHON:+$PYTHON }${PYTHONS[*]}" \
+    first_python "$ANY_PYTHON" || fail "$EXIT_MISSING" "no Python 3.11 or newer" "tried ${PYTHON:+$PYTHON }${PYTHONS[*]}" \
         "install one (Debian, Ubuntu: apt-get install python3 python3-venv) or name it: PYTHON=/path/to/python3 ./dev …"
 }
 
@@ -59,11 +59,18 @@ find_python() {
 find_python_for_setup() {
     local newest=$NEWEST_FOR_SETUP why="Mooncake's wheel without CUDA exists for no later Python"
     if [ -n "$WITH_CUDA" ]; then why="kvledger is tested with no later Python"; fi
-    if [ -n "${PYTHON:-}" ] && ! is_python "$PYTHON" "$newest"; then
-        fail "$EXIT_MISSING" "PYTHON=$PYTHON is no Python 3.11 to $newest" "$why" "name another Python, or unset PYTHON"
-    fi
+    check_named_python "$newest" "$why"
     first_python "$newest" || fail "$EXIT_MISSING" "no Python 3.11 to $newest" "tried ${PYTHONS[*]}; $why" \
         "install one (for example: uv python install $newest) or name it: PYTHON=/path/to/python$newest ./dev …"
+}
+
+# check_named_python NEWEST WHY: an environment must not silently get another Python than the one that $PYTHON names.
+check_named_python() {
+    local range="3.11 to $1"
+    if [ "$1" = "$ANY_PYTHON" ]; then range="3.11 or newer"; fi
+    if [ -n "${PYTHON:-}" ] && ! is_python "$PYTHON" "$1"; then
+        fail "$EXIT_MISSING" "PYTHON=$PYTHON is no Python $range" "$2" "name another Python, or unset PYTHON"
+    fi
 }
 
 # first_python NEWEST
