@@ -5,9 +5,9 @@
 (* A GPU holds the KV cache of requests in BLOCKS.  vLLM's scheduler       *)
 (* ("core") hands blocks out and counts their references.  It may take a   *)
 (* request's blocks away at any time and give them to another request.     *)
-(* kvledger copies blocks to a store and back in the background.  So a copy *)
-(* may still read a block that has a new owner, and would then publish     *)
-(* another prompt's bytes under the old key.                               *)
+(* kvledger copies blocks to a store and back in the background.  So a     *)
+(* copy may still read a block that has a new owner, and would then        *)
+(* publish another prompt's bytes under the old key.                       *)
 (*                                                                         *)
 (* The remedy: each copy is a JOB, and a store job holds one reference on  *)
 (* each of its blocks (a PIN) until every rank has reported the job.       *)
@@ -70,7 +70,7 @@ PinnedNotFreed ==
 (* Part 2.  The life of one store job, in six steps.
 
      Compute           core computes a block; the scheduler emits a job for it and pins the block (one more reference)
-     Preempt           core takes the request's references away; the pin stays
+     PreemptForSpace   core takes the request's references away, to give its blocks to another; the pin stays
      RankStart         a rank begins the transfer, after the forward that fills the block and the scheduler's verdict
      DmaMove           the bytes move
      RankFinish        the rank's report is ready, but only when nothing moves any more
@@ -163,7 +163,24 @@ ToWaiting(r) ==
   /\ Unadmit(r)
   /\ UNCHANGED <<prompt, pipeline, calm, epoch, schedulerVars, rankVars, store>>
 
+(* ACTION  PreemptForSpace(v, r)          WHO core            CODE schedule(), running loop -> _preempt_request
+   r needs a block and none is free.  Core preempts the running request v of the lowest priority, perhaps r itself, and goes
+   on for r in the same schedule.  Before each victim it asks has_pending_block_frees.  If pins are about to give a block back,
+   such as those on the blocks of the last victim, core ends the schedule and r waits.                              *)
+Starved(r) ==
+  /\ status[r] = "running" /\ fullBlocks[r] < Len(prompt[r])
+  /\ blockTable[r][fullBlocks[r] + 1] = 0 /\ FreeBlocks = {}
+Victim == Max({x \in Reqs : status[x] = "running"})
+MayPreempt == ~HasPendingBlockFrees /\ FreeableNow(Victim)
+PreemptForSpace(v, r) ==
+  /\ Room /\ makingRoomFor \in {0, r}
+  /\ Starved(r) /\ MayPreempt /\ v = Victim
+  /\ ToWaiting(v)
+  /\ makingRoomFor' = IF v # r /\ (FreeBlocks # {} \/ MayPreempt)' THEN r ELSE 0
+  /\ UNCHANGED cachedHash
+
 (* ACTION  Preempt(r)                     WHO core            CODE reset_prefix_cache(reset_running_requests=True)
+   The other preemption, by a reset of the prefix cache.
    r loses its blocks at once; the connector hears of it in the next schedule, which may already have re-admitted r.
    Nothing stops a transfer that reads the blocks.  The prefix cache is emptied if no block is held then, and stays as it
    is if pins hold one: core refuses (G12).                                                                         *)
@@ -173,8 +190,9 @@ Preempt(r) ==
   /\ cachedHash' = IF \A b \in Blocks : refCount'[b] = 0 THEN [b \in Blocks |-> NoHash] ELSE cachedHash
   /\ UNCHANGED makingRoomFor
 
-besidesRanks == <<coreVars, schedulerVars>>
-besidesPipeline == <<requestVars, refCount, cachedHash, preempted, makingRoomFor, calm, epoch, schedulerVars>>
+(* What the actions of a rank leave unchanged, and what they share. *)
+schedulerProcess == <<coreVars, schedulerVars>>
+schedulerButPipeline == <<requestVars, refCount, cachedHash, preempted, makingRoomFor, calm, epoch, schedulerVars>>
 Queued(k, kind) == {j \in JobIds : rankJob[k][j].state = "queued" /\ job[j].kind = kind}
 FencePassed(k, j) == \A s \in Slots : j \in pipeline[s].jobs => forwarded[k] >= s
 PollOrder(k, s) == TRUE                       \* narrow models: only after the forward
@@ -194,7 +212,7 @@ RankStart(k, j, R) ==
   /\ R \in Refusals(k, j)
   /\ Set(k, j, "running", R)
   /\ dma' = dma \cup {Transfer(k, j, i) : i \in Mine(k, j) \ R}
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, store>>
 
 Key(j, x) == KeyOf(x.hash, job[j].epoch)        \* the object that item x of job j is about
 MayMove(t) == t \in dma /\ (Copies(t.job) => InSlot(t.rank, t.job, t.index))   \* a staged store is sent when it is copied
@@ -222,7 +240,7 @@ DmaMove(k, j, i) ==
                THEN /\ \E S \in There(k, Key(j, x)) : memory' = [memory EXCEPT ![k][x.block] = Joined(S, Key(j, x))]
                     /\ Moved(k, j, i, {}) /\ UNCHANGED store
                ELSE Moved(k, j, i, {i}) /\ UNCHANGED <<store, memory>>
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded>>
 
 (* ACTION  RankFinish(k, j)               WHO transfer thread CODE rank.finish; the one exit of a job
    The transfer call returned and nothing of it moves any more: the report is ready.  Of a staged store, whatever still
@@ -237,7 +255,7 @@ RankFinish(k, j) ==
   /\ \E away \in {FALSE, MayBeAway(k, j)} :
        Set(k, j, "ready", ReportedBad(rankJob[k][j].bad \cup Moving(k, j)) \cup IF away THEN {NoStore} ELSE {})
   /\ dma' = dma \ Uncopied(k, j)
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, store>>
 
 JobsIn(k, state) == {j \in JobIds : rankJob[k][j].state = state}
 Handed(x) == IF x.state = "ready" THEN [x EXCEPT !.state = "sent"]
@@ -255,7 +273,7 @@ TakeReports(k) ==
   /\ s <= Depth /\ pipeline[s].inFlight /\ s <= accepted[k] + 1 /\ PollOrder(k, s)
   /\ polled' = [polled EXCEPT ![k] = s]
   /\ HandIn(k, s)
-  /\ UNCHANGED <<besidesPipeline, accepted, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerButPipeline, accepted, forwarded, memory, dma, store>>
 
 (* The output that carries the last rank's report releases the job's pins, whatever the job's result.  For a staged store it
    is enough that every rank has its copy.  `refs` are the reference counts before that release.                      *)
@@ -449,29 +467,16 @@ EmptyStep ==
 (* Part 5.  Requests arrive and end, and the weights change. *)
 
 TakesInput == MidStep \/ CoreIdle                         \* arrivals and aborts; resets always wait
-
-Enqueue(r, p) ==
-  /\ status' = [status EXCEPT ![r] = "waiting"]
-  /\ prompt' = [prompt EXCEPT ![r] = p]
-  /\ UNCHANGED <<currentGeneration, fullBlocks, blockTable, refCount, cachedHash, preempted, makingRoomFor, pipeline, calm,
-                 epoch, schedulerVars, rankVars, store>>
+MayArrive(r, p) == TRUE                                   \* narrow models: only some prompts, in some order
 
 (* ACTION  Arrive(r, p)                   WHO environment     CODE add_request -> on_new_request
    A new request under an id that is not in use: perhaps the id of an earlier one, with another prompt. *)
 Arrive(r, p) ==
-  /\ status[r] = "none" /\ ~calm /\ TakesInput
-  /\ Enqueue(r, p)
-
-(* ACTION  PreemptForSpace(v, r)          WHO core            CODE schedule(), running loop -> _preempt_request
-   r needs a block and none is free.  If has_pending_block_frees says so, core waits; else it preempts the running
-   request of the lowest priority, perhaps r itself, and goes on for r in the same schedule (makingRoomFor = r).   *)
-Starved(r) == status[r] = "running" /\ fullBlocks[r] < Len(prompt[r]) /\ blockTable[r][fullBlocks[r] + 1] = 0 /\ FreeBlocks = {}
-PreemptForSpace(v, r) ==
-  /\ Room /\ makingRoomFor \in {0, r} /\ Starved(r) /\ ~HasPendingBlockFrees
-  /\ v = Max({x \in Reqs : status[x] = "running"})
-  /\ ToWaiting(v)
-  /\ makingRoomFor' = IF v = r THEN 0 ELSE r
-  /\ UNCHANGED cachedHash
+  /\ status[r] = "none" /\ ~calm /\ TakesInput /\ MayArrive(r, p)
+  /\ status' = [status EXCEPT ![r] = "waiting"]
+  /\ prompt' = [prompt EXCEPT ![r] = p]
+  /\ UNCHANGED <<currentGeneration, fullBlocks, blockTable, refCount, cachedHash, preempted, makingRoomFor, pipeline, calm,
+                 epoch, schedulerVars, rankVars, store>>
 
 (* ACTION  Finish(r) / Abort(r)           WHO core            CODE _free_request -> request_finished[_all_groups]
    The request ends, with its generation (EndGeneration); its blocks are free at once, whatever is still queued for
@@ -548,7 +553,7 @@ RankAccept(k) ==
   /\ accepted' = [accepted EXCEPT ![k] = s]
   /\ forwarded' = [forwarded EXCEPT ![k] = IF pipeline[s].writes = {} /\ pipeline[s].jobs = {} /\ @ = s - 1 THEN s ELSE @]
   /\ rankJob' = [rankJob EXCEPT ![k] = [j \in JobIds |-> Accepted(k, j, s)]]
-  /\ UNCHANGED <<besidesRanks, polled, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, polled, memory, dma, store>>
 
 (* ACTION  RankForward(k)                 WHO GPU of rank k   CODE the forward
    The next launched forward finishes.  It turns right inputs into right bytes, wrong inputs or half a block into others.
@@ -562,7 +567,7 @@ RankForward(k) ==
                     IF ~\E x \in pipeline[s].writes : x.block = b THEN memory[k][b]
                     ELSE IF good /\ \E x \in pipeline[s].writes : x.block = b /\ x.hash # Part
                     THEN Right((CHOOSE x \in pipeline[s].writes : x.block = b).hash) ELSE Junk]]
-  /\ UNCHANGED <<besidesRanks, accepted, polled, rankJob, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, rankJob, dma, store>>
 
 (* ACTION  Poll(k, s)                     WHO rank k          CODE the hooks of TakeReports, between steps
    vLLM holds a rank's reports until the next output leaves that rank.  So a report may leave with any step in flight, also
@@ -573,14 +578,14 @@ MayPoll(k, s) == Polls /\ s <= polled[k] /\ JobsIn(k, "ready") \cup JobsIn(k, "c
 Poll(k, s) ==
   /\ MayPoll(k, s)
   /\ HandIn(k, s)
-  /\ UNCHANGED <<besidesPipeline, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerButPipeline, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankCopySlot(k, j, i)          WHO transfer thread CODE rank.check_pinned, then the copy; staged stores only
    A job of several blocks may need several slots.  One block is copied, and may be sent at once.  The job keeps its pins. *)
 RankCopySlot(k, j, i) ==
   /\ Copies(j) /\ rankJob[k][j].state = "running" /\ Cardinality(job[j].items) > 1 /\ Transfer(k, j, i) \in TouchesBlock
   /\ rankJob' = [rankJob EXCEPT ![k][j].slot[i] = memory[k][BlockAt(j, i)]]
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankCopied(k, j)               WHO transfer thread CODE rank.copied; staged stores only
    The last slot takes the blocks that are left.  Nothing reads the job's blocks any more, and the scheduler side is told.
@@ -590,7 +595,7 @@ RankCopied(k, j) ==
   /\ rankJob' = [rankJob EXCEPT ![k][j] =
                   [state |-> "copied", bad |-> @.bad,
                    slot |-> [i \in Indices |-> IF Transfer(k, j, i) \in TouchesBlock THEN memory[k][BlockAt(j, i)] ELSE @.slot[i]]]]
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankDrop(k, j)                 WHO rank k          CODE rank.drop (forward raised, no KV layers, shutdown; a
                                                               refused store; a queued load whose request was aborted)
@@ -598,14 +603,14 @@ RankCopied(k, j) ==
 RankDrop(k, j) ==
   /\ rankJob[k][j].state \in {"held", "refused", "queued"}
   /\ Set(k, j, "ready", IndicesOf(job[j].items))
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankQuarantine(k, j)           WHO transfer thread CODE rank.quarantine (-800, exception; direct mode)
    The call gave up, its bytes may still move: no report yet.                                                 *)
 RankQuarantine(k, j) ==
   /\ rankJob[k][j].state = "running" /\ Moving(k, j) # {} /\ ~Copies(j)
   /\ Set(k, j, "quarantined", rankJob[k][j].bad \cup Moving(k, j))
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankAbandon(k, j, s)           WHO rank k          CODE get_transfer_results -> rank.abandon; direct loads only
    The load is in quarantine, or its call is late.  The output of step s tells core that the whole load has failed, and tells
@@ -617,7 +622,7 @@ RankAbandon(k, j, s) ==
   /\ pipeline[s].inFlight /\ (s = polled[k] + 1 \/ (Polls /\ s <= polled[k]))
   /\ pipeline' = [pipeline EXCEPT ![s].copiedOrAbandoned = @ \cup {Word(k, j)}]
   /\ Set(k, j, rankJob[k][j].state, IndicesOf(job[j].items))
-  /\ UNCHANGED <<besidesPipeline, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerButPipeline, accepted, polled, forwarded, memory, dma, store>>
 
 (* ACTION  RankExpire(k, j)               WHO clock of rank k CODE rank.expire: a quarantine is over, or a call never came back
    ASSUMPTION the bound is longer than any transfer outlives its call, or its limit: by then nothing moves.  Not needed of
@@ -628,7 +633,7 @@ RankExpire(k, j) ==
      ELSE rankJob[k][j].state \in {"running", "quarantined"} /\ Outlived(k, j)
   /\ Set(k, j, "ready", IF rankJob[k][j].state = "quarantined" THEN ReportedBad(rankJob[k][j].bad) ELSE IndicesOf(job[j].items))
   /\ dma' = dma \ Uncopied(k, j)
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, store>>
 
 -----------------------------------------------------------------------------
 (* Part 7.  Faults of the store, and the rest of the world. *)
@@ -639,7 +644,7 @@ DmaFail(k, j, i) ==
   /\ MayMove(Transfer(k, j, i)) /\ Moved(k, j, i, {i})
   /\ \E x \in job[j].items :
        x.index = i /\ memory' = IF job[j].kind = "load" THEN [memory EXCEPT ![k][x.block] = Junk] ELSE memory
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, store>>
 
 (* A put writes a checksum of three things: which heads the object holds, its key x, and its bytes b.  Checksums is every
    checksum that some engine may have written (NoPoison).  The bytes of other heads are Junk to the rank that reads.
@@ -656,7 +661,7 @@ DmaAnything(k, j, i) ==
   /\ \E x \in {x \in job[j].items : x.index = i}, b \in Bytes :
        /\ memory' = [memory EXCEPT ![k][x.block] = b]
        /\ \E passes \in {sum = Checksum("own", Key(j, x), b) : sum \in Checksums} : Moved(k, j, i, IF passes THEN {} ELSE {i})
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, store>>
 
 (* ACTION  Evict(k, x)                    WHO store: an object goes (eviction, lost segment, removed by a rank). *)
 Evict(k, x) ==
@@ -675,7 +680,7 @@ ForeignPut(k, x) ==
 ReplayReport(k, j) ==
   /\ j \in Live /\ rankJob[k][j].state = "gone" /\ InFlight # {}
   /\ pipeline' = [pipeline EXCEPT ![1].reported = @ \cup {Word(k, j)}]
-  /\ UNCHANGED <<besidesPipeline, rankVars, store>>
+  /\ UNCHANGED <<schedulerButPipeline, rankVars, store>>
 
 (* ACTION  StallTimeout                   WHO clock: no store was reported for stall_timeout_s (ledger.has_pending_frees). *)
 StallTimeout ==
@@ -781,8 +786,12 @@ Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaN
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* The choices of MC.cfg, which keep the main case small.  MC.tla has those of the other models. *)
-ShortPrompts == {<<"a">>, <<"c">>}                 \* one block each, nothing shared, nothing to hit
+(* The choices of MC.cfg, which keep the main case small.  models/Models.tla has those of the other models. *)
+MainPrompts == {<<"a", "b">>, <<"c">>, <<"d">>}    \* each letter is the hash of a block; nothing is shared
+HasSave(h) == HashInFlight(h) \/ h \in knownStored
+MainArrivals(r, p) ==                              \* id 1 grows to two blocks; id 2 is used for "c", and then for "d"
+  IF r = 1 THEN p = <<"a", "b">> /\ nextJob = 1
+  ELSE p = IF HasSave("c") THEN <<"d">> ELSE <<"c">>
 FullSteps == {FALSE}                               \* each step fills its block
 LowestFree(B) == IF B = {} THEN {} ELSE {Min(B)}   \* blocks are alike: core takes the lowest free one
 PollLate(k, s) == forwarded[k] >= s                \* results are collected after the forward, never before the saves
@@ -790,9 +799,11 @@ NoRefusal(k, j) == {{}}                            \* the store has room
 NothingToDo ==                                     \* an empty step only if nobody can be given work
   \A r \in Reqs : /\ status[r] = "waiting" => FreeBlocks \ Hits(prompt[r], LocalHit(prompt[r]), LocalHit(prompt[r])) = {}
                   /\ status[r] = "running" /\ fullBlocks[r] < Len(prompt[r]) => Starved(r)
+WaitsForStep == \E k \in Ranks, j \in JobIds : rankJob[k][j].state \in {"held", "ready", "copied"}
+HasNews == NothingToDo /\ WaitsForStep             \* and only if it carries a verdict or a report
 
 -----------------------------------------------------------------------------
-(* TLC checks this theorem within the bounds of MC.cfg and its sisters.  It also checks that Spec refines MooncakeStoreInd,
+(* TLC checks this theorem within the bounds of MC.cfg and of the other models.  It also checks that Spec refines MooncakeStoreInd,
    where the property is proved without bounds (PROOF.md).                                                              *)
 THEOREM Spec => []PinnedNotFreed
 =============================================================================

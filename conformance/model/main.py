@@ -9,14 +9,24 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from conformance.model import lint, manifest, readme, story, timeline
+from conformance.model import lint, manifest, readme, story, timeline, vacuity
 from conformance.model.manifest import Check
 from conformance.tla import java, tlc, value
 
 JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
-CORE = ("MC", "MCHazards", "MCStaged", "MCDefaultPath", "MCDefaultRanks", "MCDefaultReuse", "Canary")
+CORE = (
+    "MC",
+    "MCHazards",
+    "MCStaged",
+    "MCDefaultPath",
+    "MCDefaultRanks",
+    "MCDefaultReuse",
+    "Bug52360",
+    "Bug51637",
+    "Canary",
+)
 """CI runs these models every time, with their mutants and reachability checks."""
 EXPECTED = {
     "pass": ({"pass"}, "no error"),
@@ -27,11 +37,11 @@ EXPECTED = {
 """By what a check expects: the results of TLC that are right, and what they are called."""
 EXAMPLE = """examples:
   ./dev spec                      all but the long models
-  ./dev spec MC                   one model
-  ./dev spec no-pins              one mutant, with its counterexample as a story
+  ./dev spec MC                   the main case
+  ./dev spec Bug52360             a wrong version, with its counterexample as a story
   ./dev spec --deep --json out.json
-  ./dev spec no-pins --timeline no-pins.json && kvledger trace show no-pins.json      the same as a picture
-  ./dev spec --cfg no-pins        print the configuration, to run TLC by hand
+  ./dev spec Bug52360 --timeline bug.json && kvledger trace show bug.json      the same as a picture
+  ./dev spec --cfg MCHazards      print the configuration, to run TLC by hand
 """
 Figures = dict[str, dict[str, int]]
 """By the name under which they are kept."""
@@ -114,6 +124,8 @@ def verdict(check: Check, run: tlc.Run, expected: dict[str, int]) -> str:
         return f"expected {check.property} to fail, but {run.property} did"
     if run.result == "pass" and run.generated < check.traces * tlc.TRACE_STEPS // 2:
         return f"the simulation made only {run.generated} states: its behaviours end early"
+    if run.vacuous:
+        return f"{'; '.join(run.vacuous)}. Remedy: change the model's bounds, or its `ruled_out` and `properties`"
     found = figures(check, run)
     if expected and found != expected:
         return f"figures differ: expected {expected}, found {found}. If that is meant: ./dev spec --record {check.name}"
@@ -124,13 +136,11 @@ def one(check: Check, expected: dict[str, int]) -> tlc.Run:
     """Run one check. `expected`: its recorded figures."""
     # A state of MCRank costs much, because its mapping to the proof is computed anew wherever it is used.
     cheap_states = check.kind in ("model", "refinement") and check.module != "MCRank"
-    return tlc.check(
-        check.module,
-        check.cfg_text(),
-        timeout_s=DEEP_TIMEOUT_S if check.deep else TIMEOUT_S,
-        traces=check.traces,
-        short=check.expected != "pass" or (cheap_states and expected.get("distinct", SHORT_STATES) < SHORT_STATES),
-    )
+    short = check.expected != "pass" or (cheap_states and expected.get("distinct", SHORT_STATES) < SHORT_STATES)
+    timeout_s = DEEP_TIMEOUT_S if check.deep else TIMEOUT_S
+    if vacuity.applies_to(check):
+        return vacuity.run(check, manifest.load(), timeout_s=timeout_s, short=short)
+    return tlc.check(check.module, check.cfg_text(), timeout_s=timeout_s, traces=check.traces, short=short)
 
 
 def side_by_side(todo: Iterable[Check], kept: Figures, jobs: int) -> Iterator[tuple[Check, tlc.Run]]:
@@ -242,10 +252,7 @@ def run_all(todo: list[Check], options: argparse.Namespace, jar: str) -> int:
         readme.write()
     if options.timeline:
         draw(done[0][0], done[0][1], options.timeline)
-    everything = manifest.load()
-    left_out = [c for c in everything if c not in todo]
-    can_tell = all(c.deep or c.kind != "reach" for c in left_out)  # an action is dead if no reachability check takes it
-    complaints = lint.complaints(everything, done) if can_tell else []
+    complaints = lint.complaints(manifest.load())
     for line in complaints:
         print(f"WRONG {line}")
     seconds = time.monotonic() - started

@@ -1,15 +1,17 @@
-"""What is to be checked and what must come out: `manifest.toml`, `mutants/registry.toml` and `counts.json`."""
+"""What is to be checked and what must come out: the tables in `spec/models/` and `spec/mutants/`."""
 
+import dataclasses
 import json
-import tomllib
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
-from conformance.tla import cfg, module
-from conformance.tla.tlc import SPEC, find
+from conformance.tla import cfg, configurations
+from conformance.tla.tlc import SPEC
 
-COUNTS = SPEC / "counts.json"
+COUNTS = SPEC / "models" / "counts.json"
+REACH = SPEC / "models" / "reach.toml"
+REGISTRY = SPEC / "mutants" / "registry.toml"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -17,7 +19,7 @@ class Check:
     """One run of TLC. `expected`: `pass`; `violated`, by `property`; `assumption`, a false one is found; or `either`."""
 
     name: str
-    kind: str  # model, refinement, reach, canary, mutant
+    kind: str  # model, refinement, bug, reach, canary, mutant, or borrowed: a mutant within the bounds of another model
     module: str
     base: str
     expected: str = "pass"
@@ -33,14 +35,18 @@ class Check:
     """Whether TLC's counterexample is the shortest one, and so the same each time; not for what happens in the end."""
     traces: int = 0
     """How many behaviours TLC simulates; 0: TLC visits every state."""
+    unmapped: str = ""
+    """Of a model that keeps a refinement mapping beside its state: the module that has the same steps without it."""
+    ruled_out: tuple[str, ...] = ()
+    """The actions of a model that its bounds switch off."""
 
     def counted(self) -> str:
         """The name under which its figures are kept: a refinement goes through the states of its base, if it changes nothing."""
         return self.base if self.kind == "refinement" and not self.constants else self.name
 
     def config(self) -> cfg.Cfg:
-        """The configuration: the base file, with this check's replacements and, if it must fail, its one property."""
-        base = cfg.read(find(f"{self.base}.cfg"))
+        """The configuration: that of the base, with this check's replacements and, if it must fail, its one property."""
+        base = configurations.of_model(self.base)
         if self.kind == "model":
             properties = (*base.properties, self.property) if self.property else base.properties
             return base.changed(self.constants, specification=self.specification, properties=properties)
@@ -54,86 +60,106 @@ class Check:
         return self.config().text()
 
 
-def temporal_names() -> frozenset[str]:
-    """Names that TLC must be given as PROPERTIES: their definition holds a temporal operator."""
-    return _defined_with("[]", "<>", "~>") | {"Refines", "RefinesInd"}
-
-
-def liveness_names() -> frozenset[str]:
-    """Names of properties that say what happens in the end."""
-    return _defined_with("<>", "~>")
-
-
-def _defined_with(*operators: str) -> frozenset[str]:
-    texts = [(SPEC / file).read_text(encoding="utf-8") for file in ("MooncakeStoreProps.tla", "MC.tla")]
-    found = [(name, part.replace("<<>>", "")) for text in texts for name, _, part in module.definitions(text)]
-    return frozenset(name for name, part in found if any(operator in part for operator in operators))
-
-
-def _toml(path: Path) -> dict[str, Any]:
-    return tomllib.loads(path.read_text(encoding="utf-8"))
-
-
 REFINES: dict[str, Any] = {"module": "MCRefineInd", "specification": "MappedSpec", "property": "RefinesInd"}
 """What makes a check one of the refinement of `MooncakeStoreInd`."""
 
 
 def load() -> list[Check]:
     """Every check, in the order of the files."""
-    manifest, registry = _toml(SPEC / "manifest.toml"), _toml(SPEC / "mutants" / "registry.toml")
-    temporal, liveness = temporal_names(), liveness_names()
-    traces = {m["name"]: m.get("traces", 0) for m in manifest["model"]}
-    checks = [
-        Check(
-            name=m["name"], kind="model", base=m.get("base", m["name"]), constants=m.get("set", {}),
-            bounds=m["bounds"], deep=m.get("deep", False), traces=m.get("traces", 0),
-            **(REFINES if m.get("refines") else {"module": m.get("module", "MC")}),
-        )
-        for m in manifest["model"]
-    ]  # fmt: skip
-    checks += [
-        Check(
-            name=f"MCRefineInd_{r.get('name', r['base'])}", kind="refinement", base=r["base"], constants=r.get("set", {}),
-            temporal=True, bounds=f"as {r['base']}", deep=r.get("deep", False), traces=r.get("traces", 0),
-            **(REFINES | {"specification": "WeightedMappedSpec"} if "traces" in r else REFINES),
-        )
-        for r in manifest["refinement"]
-    ]  # fmt: skip
-    checks += [
-        Check(
-            name=f"MCReach_{r['name']}", kind="reach", module=r.get("module", "MC"), base=r["base"],
-            expected="violated", property=f"Never_{r['name']}", constants=r.get("set", {}), bounds=f"as {r['base']}",
-            temporal=f"Never_{r['name']}" in temporal, shortest=f"Never_{r['name']}" not in liveness,
-            mechanism=r["fact"], specification="Spec",
-            deep=r.get("deep", False),
-        )
-        for r in manifest["reach"]
-    ]  # fmt: skip
-    checks += [
-        Check(
-            name=f"Canary_{c['name']}", kind="canary", module="Canary", base="Canary", property=c["property"],
-            expected=c.get("expected", "violated"), constants=c.get("set", {}), temporal=c.get("temporal", False),
-            shortest=not c.get("temporal", False),
-            bounds="as Canary", mechanism=c.get("fact", ""),
-        )
-        for c in manifest["canary"]
-    ]  # fmt: skip
-    checks += [
-        Check(
-            name=m["id"], kind="mutant", module=m.get("module", "MCMutants"), base=m["base"], expected="violated",
-            property=m["property"], constants=m["set"], bounds=f"as {m['base']}",
-            temporal=m["property"] in temporal, shortest=m["property"] not in liveness,
-            source=m["source"], mechanism=m["mechanism"],
-            specification=m.get("specification", ""), deep=m.get("deep", False), traces=traces.get(m["base"], 0),
-        )
-        for m in registry["mutant"]
-    ]  # fmt: skip
-    return checks
+    manifest, reach = configurations.manifest(), configurations.read(REACH)
+    models = {entry["name"]: _model(entry) for entry in manifest["model"]}
+    mutants = {entry["id"]: _mutant(entry, models) for entry in configurations.read(REGISTRY)["mutant"]}
+    return [
+        *models.values(),
+        *map(_bug, manifest["bug"]),
+        *map(_refinement, manifest["refinement"]),
+        *map(_reach, reach["reach"]),
+        *map(_canary, reach["canary"]),
+        *mutants.values(),
+        *(check for entry in manifest["model"] for check in _borrowed(entry, models[entry["name"]], mutants)),
+    ]
+
+
+def _model(entry: dict[str, Any]) -> Check:
+    own = {"module": entry.get("module", "Models"), "unmapped": entry.get("unmapped", "")}
+    return Check(
+        name=entry["name"], kind="model", base=entry["name"], bounds=entry["bounds"],
+        deep=entry.get("deep", False), traces=entry.get("traces", 0), ruled_out=tuple(entry.get("ruled_out", ())),
+        **(REFINES | {"unmapped": "Models"} if entry.get("refines") else own),
+    )  # fmt: skip
+
+
+def _refinement(entry: dict[str, Any]) -> Check:
+    base = entry["base"]
+    return Check(
+        name=f"MCRefineInd_{base}", kind="refinement", base=base, temporal=True, bounds=f"as {base}",
+        deep=entry.get("deep", False), traces=entry.get("traces", 0),
+        **(REFINES | {"specification": "WeightedMappedSpec"} if "traces" in entry else REFINES),
+    )  # fmt: skip
+
+
+def _violating(name: str) -> dict[str, Any]:
+    """The fields of a check in which the property `name` must fail."""
+    return {
+        "expected": "violated", "property": name,
+        "temporal": configurations.is_temporal(name), "shortest": not configurations.is_liveness(name),
+    }  # fmt: skip
+
+
+def _bug(entry: dict[str, Any]) -> Check:
+    (broken,) = configurations.of_model(entry["name"]).invariants
+    return Check(
+        name=entry["name"], kind="bug", module="MC", base=entry["name"], bounds=entry["bounds"],
+        mechanism=entry["mechanism"], **_violating(broken),
+    )  # fmt: skip
+
+
+def _reach(entry: dict[str, Any]) -> Check:
+    return Check(
+        name=f"MCReach_{entry['name']}", kind="reach", module=entry.get("module", "Models"), base=entry["base"],
+        constants=entry.get("set", {}), bounds=f"as {entry['base']}", mechanism=entry["fact"], specification="Spec",
+        **_violating(f"Never_{entry['name']}"),
+    )  # fmt: skip
+
+
+def _canary(entry: dict[str, Any]) -> Check:
+    temporal = entry.get("temporal", False)
+    return Check(
+        name=f"Canary_{entry['name']}", kind="canary", module="Canary", base="Canary", property=entry["property"],
+        expected=entry.get("expected", "violated"), constants=entry.get("set", {}), temporal=temporal,
+        shortest=not temporal, bounds="as Canary", mechanism=entry.get("fact", ""),
+    )  # fmt: skip
+
+
+def _mutant(entry: dict[str, Any], models: dict[str, Check]) -> Check:
+    return Check(
+        name=entry["id"], kind="mutant", module=entry.get("module", "MCMutants"), base=entry["base"],
+        constants=entry["set"], bounds=f"as {entry['base']}", source=entry["source"], mechanism=entry["mechanism"],
+        specification=entry.get("specification", ""), deep=entry.get("deep", False),
+        traces=models[entry["base"]].traces, **_violating(entry["property"]),
+    )  # fmt: skip
+
+
+def _borrowed(entry: dict[str, Any], model: Check, mutants: dict[str, Check]) -> Iterator[Check]:
+    """For each property in `broken_by`: the mistake of that mutant, within the bounds of this model."""
+    for broken, name in entry.get("broken_by", {}).items():
+        mutant = mutants[name]
+        yield dataclasses.replace(
+            mutant, name=f"{model.name}.{broken}", kind="borrowed", base=model.name, constants=mistake(mutant),
+            bounds=f"as {model.name}, with {name}", deep=model.deep, traces=model.traces,
+            specification="Spec" if model.unmapped else "", **_violating(broken),
+        )  # fmt: skip
+
+
+def mistake(mutant: Check) -> dict[str, str]:
+    """A mutant's replacements, without those that only change the bounds of its base."""
+    bounds = configurations.of_model(mutant.base).constants
+    return {name: value for name, value in mutant.constants.items() if name not in bounds}
 
 
 def retired() -> dict[str, str]:
     """The names of earlier checks, each with the check that has taken its place."""
-    return dict(_toml(SPEC / "manifest.toml")["retired"])
+    return dict(configurations.manifest()["retired"])
 
 
 def counts() -> dict[str, dict[str, int]]:

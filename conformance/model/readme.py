@@ -1,18 +1,18 @@
-"""The table of models in README.md, made from the manifest and the recorded figures."""
+"""The table of models in `spec/models/README.md`, made from the manifest and the recorded figures."""
 
 import re
-import tomllib
 
 from conformance.model import manifest
+from conformance.tla import configurations
 from conformance.tla.tlc import SPEC, TRACE_STEPS
 
-README = SPEC / "README.md"
+README = SPEC / "models" / "README.md"
 BETWEEN = re.compile(r"(<!-- models[^\n]*-->\n).*?(<!-- end -->)", re.S)
 
 
 def table() -> str:
     """The rows, as Markdown."""
-    models = tomllib.loads((SPEC / "manifest.toml").read_text(encoding="utf-8"))["model"]
+    models = configurations.manifest()["model"]
     figures = manifest.counts()
     rows = ["| model | bounds | distinct states |", "| --- | --- | ---: |"]
     for m in models:

@@ -32,7 +32,7 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Proof]]:
         prog="./dev prove", description="Prove the inductive invariants, for sets of any finite size.", epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False,
     )  # fmt: skip
-    p.add_argument("modules", nargs="*", metavar="MODULE", help="modules of spec/proofs.toml; default: all")
+    p.add_argument("modules", nargs="*", metavar="MODULE", help="modules of spec/tools/proofs.toml; default: all")
     p.add_argument("--solver", action="append", choices=sorted(SOLVERS), help="default: each has to prove everything")
     p.add_argument(
         "--finite", action="append", type=int, default=[], metavar="N", help="also check instances of N members per set"

@@ -15,7 +15,7 @@ from conformance.proof.values import Value
 from conformance.proof.world import Names, World
 from conformance.tla import tlc
 
-PROOFS = tlc.SPEC / "proofs.toml"
+PROOFS = tlc.SPEC / "tools" / "proofs.toml"
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from conformance.refinement import commands, targets, tour
+from conformance.refinement import bugs, commands, targets, tour
 from conformance.tla import java
 from kvledger_conformance import __main__ as suite
 
@@ -28,8 +28,11 @@ def add_commands(known: Any) -> None:
         machine.add_argument(
             "--slice",
             action="append",
-            choices=(*tour.SLICES, *tour.NIGHTLY, *tour.RETIRED),
-            help="only this slice; default: all",
+            choices=(*tour.SLICES, *tour.NIGHTLY, tour.WHOLE, *tour.RETIRED),
+            help="only this slice; default: all but MC, the whole main case",
+        )
+        machine.add_argument(
+            "--bug", choices=bugs.TWINS, help="instead: take the fix for this issue of vLLM out, and show how it fails"
         )
         if name == "two-sided":
             machine.add_argument("--twins", type=Path, help="has no effect any more")

@@ -3,7 +3,7 @@
 import argparse
 import json
 
-from conformance.refinement import counterexamples, machine, pages, tour
+from conformance.refinement import bugs, counterexamples, machine, pages, tour
 from conformance.refinement.twins import table
 from conformance.tla import graph
 from kvledger_conformance.__main__ import status
@@ -41,6 +41,8 @@ def tours(arguments: argparse.Namespace) -> int:
 
 def traces(arguments: argparse.Namespace) -> int:
     """Traces that Hypothesis chooses in every slice, and the counterexamples of the wrong models; `--lock` renews these first."""
+    if arguments.bug:
+        return _bug(arguments)
     if arguments.lock:
         counterexamples.lock(_say)
     stale = counterexamples.stale()
@@ -62,6 +64,17 @@ def traces(arguments: argparse.Namespace) -> int:
     if arguments.markdown:
         arguments.markdown.write_text(pages.summary([result]))
     return status(not stale and not any(r["failure"] for r in slices) and all(r["ok"] for r in examples))
+
+
+def _bug(arguments: argparse.Namespace) -> int:
+    """Succeeds if the connector passes with the fix, and fails without it."""
+    with_fix, without_fix = bugs.failures(arguments.bug, arguments.profile)
+    _say(f"With the fix for vLLM #{arguments.bug}:\n{with_fix or '  no block is freed during its copy'}")
+    _say(f"Without it (the steps are the right model's):\n{without_fix or '  NOT FOUND'}")
+    if arguments.json:
+        result = {"bug": arguments.bug, "with_fix": with_fix, "without_fix": without_fix}
+        arguments.json.write_text(json.dumps(result, indent=1) + "\n")
+    return status(not with_fix and bool(without_fix))
 
 
 def renamed(arguments: argparse.Namespace) -> int:

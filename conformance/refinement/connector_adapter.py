@@ -157,8 +157,8 @@ class ConnectorAdapter(core.Adapter):
 
     def _scheduler_side(self, **given: Any) -> SchedulerSide:
         """The real side, with a pin budget that the model's bound on jobs can close."""
-        self.pins = core.TourPins(build.pin_budget(given["settings"], given["verdictSlot"]))
-        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["verdictSlot"], pins=self.pins)
+        self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
+        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
         side = SchedulerSide(**given)
         # The upkeep asks for one more step after a request, which this model lacks.
         side.use_tiers = lambda *_: None  # type: ignore[method-assign]

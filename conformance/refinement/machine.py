@@ -40,6 +40,11 @@ Wrong = Callable[[Adapter, State], list[str]]
 """What differs from the model in a state."""
 
 
+def any_difference(adapter: Adapter, state: State) -> list[str]:
+    """The usual `Wrong`: the connector's whole state, and its answers to vLLM."""
+    return [*differences(adapter, state), *answers(adapter, state)]
+
+
 class Trace:
     """kvledger on a trace of the model, from the initial state `start` on."""
 
@@ -100,6 +105,7 @@ class Machine(RuleBasedStateMachine):
     """A walk through a graph. `machine_for` adds the graph, and a rule for each of its actions."""
 
     graph: Graph
+    wrong: Wrong
     paths: dict[str, tuple[int, ...]]
     """The shortest way to each state, as numbers of edges; the nearest state first."""
     last: Trace
@@ -111,7 +117,7 @@ class Machine(RuleBasedStateMachine):
         super().__init__()
         self._open = contextlib.ExitStack()
         self.at = self.graph.initial[0]
-        self.trace = type(self).last = self._open.enter_context(_trace(self.graph))
+        self.trace = type(self).last = self._open.enter_context(_trace(type(self)))
 
     def teardown(self) -> None:
         """End the connector's threads."""
@@ -135,10 +141,11 @@ class Machine(RuleBasedStateMachine):
 
 
 @contextlib.contextmanager
-def _trace(graph: Graph) -> Iterator[Trace]:
+def _trace(machine: type[Machine]) -> Iterator[Trace]:
+    graph = machine.graph
     start = graph.state(graph.initial[0])
     with contextlib.closing(ConnectorAdapter(start, tour.bounds(graph.name))) as connector:
-        yield Trace(connector, start, lambda adapter, state: [*differences(adapter, state), *answers(adapter, state)])
+        yield Trace(connector, start, machine.wrong)
 
 
 def for_real_ranks(graph: Graph) -> Graph:
@@ -155,7 +162,7 @@ def for_real_ranks(graph: Graph) -> Graph:
     return dataclasses.replace(graph, states={state: graph.states[state] for state in states}, edges=kept)
 
 
-def machine_for(graph: Graph) -> type[Machine]:
+def machine_for(graph: Graph, wrong: Wrong = any_difference) -> type[Machine]:
     """The machine of a graph from `for_real_ranks`."""
     paths: dict[str, tuple[int, ...]] = {}
     for state, entered in tour.tree(graph).items():
@@ -172,7 +179,8 @@ def machine_for(graph: Graph) -> type[Machine]:
 
     most = max(Counter((source, action) for source, action, _ in graph.edges).values())
     rules = {action: _rule(action, most) for action in by_action}
-    return type("Machine", (Machine,), {"graph": graph, "paths": paths, "taken": Counter(), "aim": aim, **rules})
+    known = {"graph": graph, "wrong": staticmethod(wrong), "paths": paths, "taken": Counter()}
+    return type("Machine", (Machine,), {**known, "aim": aim, **rules})
 
 
 def _rule(action: str, most: int) -> Any:
@@ -217,15 +225,15 @@ def _shortest(machine: type[Machine]) -> tuple[Trace, str]:
     )
     for path in islice(paths, SHORTER):
         edges = [graph.edges[number] for number in path]
-        with _trace(graph) as trace:
+        with _trace(machine) as trace:
             if wrong := trace.follow((action, graph.state(target)) for _, action, target in edges):
                 return trace, wrong
     return found, ""
 
 
-def run(graph: Graph, profile: str = "dev") -> dict[str, Any]:
+def run(graph: Graph, profile: str = "dev", wrong: Wrong = any_difference) -> dict[str, Any]:
     """Let Hypothesis look for a trace that the connector does not follow; `failure` tells the shortest that it found."""
-    machine, failure = machine_for(for_real_ranks(graph)), ""
+    machine, failure = machine_for(for_real_ranks(graph), wrong), ""
     options = settings(
         max_examples=TRACES[profile], stateful_step_count=FURTHER, derandomize=True, deadline=None, database=None,
         print_blob=False, report_multiple_bugs=False, verbosity=Verbosity.quiet, suppress_health_check=list(HealthCheck),
@@ -243,8 +251,8 @@ def run(graph: Graph, profile: str = "dev") -> dict[str, Any]:
     finally:
         forget_views()
     if failure:
-        trace, wrong = _shortest(machine)
-        failure = f"{trace.told()}\n  => {wrong or failure}"
+        trace, shorter = _shortest(machine)
+        failure = f"{trace.told()}\n  => {shorter or failure}"
     return {
         "name": graph.name, "edges": len(graph.edges), "edges_allowed": len(machine.graph.edges),
         "steps": machine.taken.total(), "actions": dict(machine.taken), "failure": failure,

@@ -11,8 +11,8 @@ from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.refusals import sweep
 from conformance.refinement.state import differences, forget_views
 from conformance.refinement.world import Bounds, Divergence
+from conformance.tla import configurations
 from conformance.tla.graph import Graph, export, read_lock
-from conformance.tla.tlc import find
 
 LOOK_AHEAD = 2000
 """States to look at for an untaken edge before going back to the start."""
@@ -101,6 +101,9 @@ def _ahead(graph: Graph, start: str, untaken: set[int]) -> list[int]:
 
 
 SLICES = (
+    "main",
+    "52360",
+    "51637",
     "store",
     "retry",
     "ranks",
@@ -127,6 +130,8 @@ SLICES = (
 """Slices that every run tours."""
 NIGHTLY = ("loads",)
 """Larger ones."""
+WHOLE = "MC"
+"""The whole graph of the main case. It is too large for a tour, so only the machine takes it, and only by name."""
 RETIRED = {"stagedreuse": "hazards"}
 """Earlier names that `--slice` still accepts, each with the slice that has taken its place."""
 LOCK = Path(__file__).resolve().parent / "graph.lock"
@@ -135,7 +140,7 @@ LOCK = Path(__file__).resolve().parent / "graph.lock"
 
 def bounds(name: str) -> Bounds:
     """The constants of a slice."""
-    return Bounds.read(find(f"slice-{name}.cfg").read_text())
+    return Bounds.read(configurations.of_slice(name).text())
 
 
 def graphs(names: tuple[str, ...] = SLICES) -> list[Graph]:

@@ -35,12 +35,14 @@ class Cfg:
         constants: Mapping[str, str],
         *,
         specification: str = "",
+        constraint: str = "",
         invariants: Sequence[str] | None = None,
         properties: Sequence[str] | None = None,
     ) -> "Cfg":
         """A copy with other constants (an empty value removes one) and, if given, other properties."""
         merged = {**self.constants, **constants}
-        single = {**self.single, "SPECIFICATION": specification} if specification else self.single
+        given = {"SPECIFICATION": specification, "CONSTRAINT": constraint}
+        single = {**self.single, **{section: name for section, name in given.items() if name}}
         return replace(
             self,
             single=single,

@@ -1,6 +1,6 @@
 """TLC's own state graph as the oracle: export, load, lint, lock.
 
-A slice is a small configuration of the model (`spec/slices/slice-*.cfg`). TLC writes its labelled state graph; it
+A slice is a small configuration of the model (`spec/models/slices.toml`). TLC writes its labelled state graph; it
 is loaded, linted, and compared with `graph.lock`, a reviewed file with states and edges per action.
 """
 
@@ -14,7 +14,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
-from conformance.tla import cfg, tlc, value
+from conformance.tla import configurations, tlc, value
 
 TLC_TIMEOUT_S = 300
 _TEXT = r'(?:[^"\\]|\\.)*'
@@ -74,16 +74,16 @@ def export(name: str) -> Graph:
     Raises:
         GraphError: TLC does not finish without error.
     """
-    cfg_text = tlc.find(f"slice-{name}.cfg").read_text()
+    config = configurations.of_slice(name)
     with tempfile.TemporaryDirectory(prefix="kvledger-graph-") as folder:
         dot = Path(folder, "graph.dot")
         output, code = tlc.launch(
-            tlc.find("Export.tla"), cfg_text, Path(folder), timeout_s=TLC_TIMEOUT_S, heap="1g", short=True,
+            tlc.find("Export.tla"), config.text(), Path(folder), timeout_s=TLC_TIMEOUT_S, heap="1g", short=True,
             options=["-dump", "dot,actionlabels", str(dot)],
         )  # fmt: skip
         if code != 0:
             raise GraphError(f"TLC ended with {code} on slice {name}:\n{output[-2000:]}")
-        return load(name, dot.read_text(), cfg.parse(cfg_text).replaced)
+        return load(name, dot.read_text(), config.replaced)
 
 
 def load(name: str, text: str, names: dict[str, str] | None = None) -> Graph:

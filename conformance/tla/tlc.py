@@ -7,6 +7,7 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,7 +16,7 @@ from conformance.tla import java
 from scripts.selection import seed
 
 SPEC = Path(__file__).resolve().parents[2] / "spec"
-FOLDERS = (SPEC, SPEC / "models", SPEC / "mutants", SPEC / "slices")
+FOLDERS = (SPEC, SPEC / "models", SPEC / "mutants", SPEC / "tools")
 """Where modules and configurations lie; TLC looks in all of them for what a module EXTENDS."""
 RESULTS = {
     0: "pass",
@@ -40,6 +41,9 @@ _STATE = re.compile(
 """TLC 1.8 adds the arguments to an action, and a long argument takes several lines."""
 _ENDED = re.compile(r"\d states (?:generated|checked)")
 
+_COVERAGE = re.compile(r"^<(\w+) line [^\n]*>: \d+:(\d+)$", re.M)
+_REPORT = "The coverage statistics at"
+
 
 class UnreadableOutputError(RuntimeError):
     """TLC has printed something that the readers do not know."""
@@ -57,6 +61,10 @@ class Run:
     seconds: float = 0.0
     trace: list[tuple[str, str]] = field(default_factory=list)
     output: str = ""
+    taken: dict[str, int] = field(default_factory=dict)
+    """How often TLC has taken each action, if it was asked for its coverage."""
+    vacuous: list[str] = field(default_factory=list)
+    """What cannot happen or cannot fail in the model (`conformance/model/vacuity.py`)."""
 
 
 def _number(pattern: str, text: str) -> int:
@@ -84,6 +92,14 @@ def read_trace(output: str) -> list[tuple[str, str]]:
         body = re.split(r"\n\n|\n\d+ states generated", body.lstrip("\n"))[0]
         trace.append((head[2] or head[3] or head[4], body.strip()))
     return trace
+
+
+def read_coverage(output: str) -> dict[str, int]:
+    """How often each action was taken, by TLC's last report. An action may have several lines, one for each of its cases."""
+    taken: Counter[str] = Counter()
+    for action, count in _COVERAGE.findall(output.rpartition(_REPORT)[2]):
+        taken[action] += int(count)
+    return dict(taken)
 
 
 def read(output: str, code: int) -> Run:
@@ -163,16 +179,35 @@ def _run(command: list[str], folder: Path, timeout_s: float) -> tuple[str, int]:
         return output, process.returncode
 
 
-def check(module: str, cfg_text: str, *, timeout_s: float, short: bool = False, traces: int = 0) -> Run:
-    """Run TLC on a module of the specification, see `launch`. With `traces`, TLC simulates that many behaviours."""
+def check(
+    module: str,
+    cfg_text: str,
+    *,
+    timeout_s: float,
+    short: bool = False,
+    traces: int = 0,
+    coverage: bool = False,
+    text: str = "",
+) -> Run:
+    """Run TLC on a module, see `launch`. It is one of the specification, unless `text` gives it.
+
+    With `traces`, TLC simulates that many behaviours. With `coverage`, it counts how often it takes each action.
+    """
     options = ["-simulate", f"num={traces}", "-depth", str(TRACE_STEPS)] if traces else []
+    if coverage:
+        options += ["-coverage", "1000"]  # minutes between two reports; one more comes at the end
     with tempfile.TemporaryDirectory(prefix="kvledger-tlc-") as scratch:
+        file = Path(scratch, f"{module}.tla") if text else find(f"{module}.tla")
+        if text:
+            file.write_text(text, encoding="utf-8")
         started = time.monotonic()
-        output, code = launch(
-            find(f"{module}.tla"), cfg_text, Path(scratch), timeout_s=timeout_s, short=short, options=options
-        )
+        output, code = launch(file, cfg_text, Path(scratch), timeout_s=timeout_s, short=short, options=options)
     run = read(output, code)
     if code in OUT_OF_TIME:
         run = Run("timeout", output=output, distinct=run.distinct)
+    if coverage and run.result == "pass":
+        run.taken = read_coverage(output)
+        if not any(run.taken.values()):
+            run = Run("unreadable output", output=f"{output}\nTLC's coverage is missing, or has an unknown form")
     run.seconds = time.monotonic() - started
     return run

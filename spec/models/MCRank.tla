@@ -30,6 +30,16 @@ Next ==
   \/ EndsCopy \/ Clears \/ Returns \/ TimesOut \/ MovesLate \/ Resizes
 Spec == Init /\ [][Next]_vars
 
+(* The states in which each property has something to say, as in Witnesses.tla. *)
+Witness_WritesOnlyHeldBlocks == copies # {}
+Witness_ProvenIsRight == proven # {}
+Witness_NoJunkReported == \E j \in Loads : life[j] = "ended"
+Witness_UsedSlotHeld == Transfers # {}
+Witness_CheckedIsRight == \E s \in Slots : slot[s].checked
+Witness_NoPoison == \E c \in Transfers : c.kind # "get"
+Witness_NoCallUnderGuard == guards # {}
+Witness_NoResizeUnderPut == daemon = "resizing"
+
 -----------------------------------------------------------------------------
 (* The rank is rank 0.  Job j belongs to request j, and request 0 gets the blocks that are reused.
    The threads get a store only after its verdict.  So a new store is scheduled and held already, and Submit is its verdict. *)

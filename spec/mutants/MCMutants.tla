@@ -1,7 +1,7 @@
 ------------------------------ MODULE MCMutants ------------------------------
 (* The wrong versions: each replaces one operator of the model (see mutants/registry.toml, which names the bug it stands
    for and the property that must fail).  Nothing in the model knows of them.                                          *)
-EXTENDS MC
+EXTENDS Models
 
 Yes == TRUE
 Yes1(x) == TRUE
@@ -9,8 +9,8 @@ No1(x) == FALSE
 Yes2(x, y) == TRUE
 
 (* pins *)
-PinNothing(J) == {}
 PinAllButTail(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.index # Max(IndicesOf(J.items))}} ELSE {}
+ReleaseWithEachReport(j) == Heard(j) # {}
 ReleaseIfStored(j) == Complete(j) /\ BadOf(j) = {}
 
 (* confirmed blocks *)
@@ -42,7 +42,7 @@ CheckedLater(k, j, i) ==            \* the get and the check are two steps, and 
   /\ \E x \in {x \in job[j].items : x.index = i} :
        IF Transfer(k, j, i) \in dma THEN Moved(k, j, i, {}) /\ \E b \in Bytes : memory' = [memory EXCEPT ![k][x.block] = b]
        ELSE rankJob[k][j].state = "ready" /\ memory[k][x.block] # Key(j, x) /\ Moved(k, j, i, {i}) /\ UNCHANGED memory
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, store>>
 
 (* lookups *)
 InSomeShard(h) == \E k \in Ranks : There(k, KeyOf(h, epoch)) # {}
@@ -62,15 +62,13 @@ WantWhateverIsHit(t, T, p, n, K) == {i \in Due(t, n) : p[i] \notin K /\ ~HashInF
 (* counting reports *)
 HeardByRequest(j) == UNION {{<<i, k>> : k \in ledger[i].reported \cup Heard(i)} : i \in {i \in Live : job[i].request = job[j].request}}
 CompletePerRequest(j) == j \in Live /\ Cardinality(HeardByRequest(j)) >= Cardinality(Ranks)
-ReportersByRequest(j) ==    \* a report counts for the request's latest job
-  {k \in Ranks : \E i \in JobIds : Word(k, i) \in pipeline[1].reported /\ job[i].request = job[j].request /\
-                                   j = Max({x \in Live : job[x].request = job[j].request})}
 CompleteAtFirst(j) == j \in Live /\ Count(j) >= 1
 BadOfLastToReport(j) == UNION {rankJob[k][j].bad : k \in Heard(j)}
 StoredWhateverFailed(j) == {x.hash : x \in {x \in job[j].items : job[j].epoch = epoch}}
 HeardAgain(j) == IF j \in Live THEN Reporters(j) ELSE {}
 AnyOfRequest(j, t) == t.generation # 0 /\ \E r \in Reqs : tracker[r] = t /\ job[j].request = r
 ForgetTracker(x, t, g) == IF x \in preempted THEN NoTracker ELSE t
+KeepTracker(x, t, g) == t
 
 NeverAgain(t) == {}
 NoneUntried(t) == {}
@@ -81,7 +79,7 @@ MuteFromTheNextStep(beside) == ~mute
 MuteInThisStep(beside) == mute
 
 (* ranks *)
-Unreported(k, j, bad) == Set(k, j, "gone", bad) /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, store>>
+Unreported(k, j, bad) == Set(k, j, "gone", bad) /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, store>>
 StartRaises(k, j, R) ==
   /\ rankJob[k][j].state = "queued" /\ j = Min(Queued(k, job[j].kind))
   /\ (job[j].kind = "store" => FencePassed(k, j)) /\ R = {}
@@ -89,23 +87,23 @@ StartRaises(k, j, R) ==
 ReportSuccessOnly(k, j) ==
   /\ rankJob[k][j].state = "running" /\ Moving(k, j) = {}
   /\ IF rankJob[k][j].bad = {} THEN Set(k, j, "ready", {}) ELSE Set(k, j, "gone", {})
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 FirstBadOnly(bad) == IF bad = {} THEN {} ELSE {Max(bad)}     \* rotated order: the batch that failed first is not the first block
 TakeAndKeep(k) ==
   LET s == polled[k] + 1 IN
   /\ s <= Depth /\ pipeline[s].inFlight /\ s <= accepted[k] + 1
   /\ polled' = [polled EXCEPT ![k] = s]
   /\ pipeline' = [pipeline EXCEPT ![s].reported = @ \cup Words(k, "ready")]
-  /\ UNCHANGED <<besidesPipeline, accepted, forwarded, rankJob, memory, dma, store>>
+  /\ UNCHANGED <<schedulerButPipeline, accepted, forwarded, rankJob, memory, dma, store>>
 
 (* staged stores *)
 ToldBeforeCopied(k, j) ==           \* the word is given when the job starts; blocks are read while they are sent
   /\ Copies(j) /\ rankJob[k][j].state = "running" /\ Set(k, j, "copied", rankJob[k][j].bad)
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 CopiedWithFirstSlot(k, j, i) ==
   /\ Copies(j) /\ Transfer(k, j, i) \in TouchesBlock
   /\ rankJob' = [rankJob EXCEPT ![k][j].slot[i] = memory[k][BlockAt(j, i)], ![k][j].state = IF @ = "running" THEN "copied" ELSE @]
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 AnyTransfer(t) == t \in dma
 CopiedOnSome(j) == Staged /\ j \in Live /\ ApplyCopied(j) \cup Heard(j) # {}
 JustCopied(j) == /\ j \in Live /\ Ranks \subseteq ApplyCopied(j) \cup ledger[j].reported \cup Heard(j)
@@ -118,11 +116,11 @@ CopiedTooLate(k, j) ==              \* the job was given up while its blocks wer
   /\ Copies(j) /\ rankJob[k][j].state \in {"running", "ready", "sent", "gone"} /\ rankJob[k][j].slot = NoSlot /\ Moving(k, j) # {}
   /\ rankJob' = [rankJob EXCEPT ![k][j] = [state |-> IF @.state = "running" THEN "copied" ELSE @.state, bad |-> @.bad,
                                           slot |-> [i \in Indices |-> IF i \in Moving(k, j) THEN memory[k][BlockAt(j, i)] ELSE NoObj]]]
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 ExpireAndForget(k, j) ==
   /\ Copies(j) /\ rankJob[k][j].state \in {"running", "copied", "sending"}
   /\ Set(k, j, "ready", IndicesOf(job[j].items))
-  /\ UNCHANGED <<besidesRanks, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, memory, dma, store>>
 
 PushWithoutJobs(r, writes, reads, J) ==  \* only a step with tokens carries the connector's metadata
   pipeline' = [pipeline EXCEPT ![NextSlot] =
@@ -195,7 +193,7 @@ ResetInStep ==
 (* polls *)
 Polled(k, s, outputs, lives) ==
   /\ MayPoll(k, s) /\ pipeline' = outputs /\ rankJob' = [rankJob EXCEPT ![k] = lives]
-  /\ UNCHANGED <<besidesPipeline, accepted, polled, forwarded, memory, dma, store>>
+  /\ UNCHANGED <<schedulerButPipeline, accepted, polled, forwarded, memory, dma, store>>
 AllHanded(k) == [j \in JobIds |-> Handed(rankJob[k][j])]
 PollWithoutFailure(k, s) ==
   /\ Polls
@@ -222,8 +220,7 @@ NoWorkIfAbandoned == \E j \in Live : ~WasAbandoned(j)
 
 (* core *)
 MakesRoomForThePreempted(v, r) ==
-  /\ Room /\ makingRoomFor \in {0, r} /\ Starved(r) /\ ~HasPendingBlockFrees
-  /\ v = Max({x \in Reqs : status[x] = "running"})
+  /\ Room /\ makingRoomFor \in {0, r} /\ Starved(r) /\ MayPreempt /\ v = Victim
   /\ ToWaiting(v) /\ makingRoomFor' = r /\ UNCHANGED cachedHash
 
 (* reset, quiescence, budget *)

@@ -1,4 +1,4 @@
-"""The map action ↔ function ↔ hook in spec/map.toml is true in both directions."""
+"""The map action ↔ function ↔ hook in spec/tools/map.toml is true in both directions."""
 
 import ast
 import importlib.util
@@ -13,7 +13,7 @@ from conformance.model import lint
 
 ROOT = Path(__file__).resolve().parents[2]
 SPEC, CODE = ROOT / "spec", ROOT / "impl" / "kvledger"
-MAP: dict[str, Any] = tomllib.loads((SPEC / "map.toml").read_text(encoding="utf-8"))
+MAP: dict[str, Any] = tomllib.loads((SPEC / "tools" / "map.toml").read_text(encoding="utf-8"))
 ENTRIES: list[dict[str, Any]] = MAP["action"]
 BASE = "distributed/kv_transfer/kv_connector/v1/base.py"
 PROTOCOL = {"Ledger": "protocol/ledger.py", "RankLedger": "protocol/rank.py"}
@@ -110,6 +110,6 @@ def test_hooks_exist_in_vllm(vllm: Path) -> None:
 
 
 def test_the_readme_names_every_action_and_property() -> None:
-    readme = (SPEC / "README.md").read_text(encoding="utf-8")
+    readme = (SPEC / "models" / "README.md").read_text(encoding="utf-8")
     missing = {n for n in (*spec_actions(), *lint.properties()) if f"`{n}" not in readme}
     assert not missing

@@ -20,7 +20,7 @@ def rows(heading: str) -> str:
 
 
 def test_every_action_with_code_has_a_row() -> None:
-    entries = tomllib.loads((ROOT / "spec" / "map.toml").read_text(encoding="utf-8"))["action"]
+    entries = tomllib.loads((ROOT / "spec" / "tools" / "map.toml").read_text(encoding="utf-8"))["action"]
     with_code = {e["spec"] for e in entries if e["code"]}
     first_cells = " ".join(re.findall(r"^\| (.*?) \|", PAGE, re.MULTILINE))
     inside_others = {"Pins", "WithinBudget"}  # in the row of EmitStore, which they are parts of
@@ -41,7 +41,7 @@ def test_every_field_is_named(cls: type) -> None:
 
 def test_every_variable_of_the_model_is_in_the_dictionary() -> None:
     text = (ROOT / "spec" / "MooncakeStoreTypes.tla").read_text(encoding="utf-8")
-    block = re.sub(r"\\\*.*", "", text[text.index("\nVARIABLES\n") : text.index("\ncoreVars ==")])
+    block = re.sub(r"\\\*.*", "", text[text.index("\nVARIABLES\n") : text.index("\nrequestVars ==")])
     variables = set(re.findall(r"\w+", block)) - {"VARIABLES"}
     assert {"tracker", "ledger", "hitFailed", "store"} <= variables
     assert {v for v in variables if f"`{v}`" not in rows("## The dictionary")} == set()

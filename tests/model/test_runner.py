@@ -1,14 +1,12 @@
 """The runner's own parts: value parser, configuration files, reading TLC's output, the story."""
 
 import json
-import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from conformance.model import lint, main, manifest, readme, story
-from conformance.tla import cfg, java, tlc, value
+from conformance.tla import cfg, configurations, java, tlc, value
 from conformance.tla.tlc import SPEC
 
 STEP_1 = """/\\ status = <<"waiting">>
@@ -141,6 +139,12 @@ SIMULATED = manifest.Check(name="m", kind="model", module="MC", base="MC", trace
         (MODEL, tlc.Run("invariant", property="TypeOK"), {}, "expected no error"),
         (SIMULATED, tlc.read("Progress: 1,600 states checked.", 0), {}, ""),
         (SIMULATED, tlc.read("Progress: 30 states checked.", 0), {}, "end early"),
+        (
+            MODEL,
+            tlc.Run("pass", distinct=3, depth=2, vacuous=["P cannot fail"]),
+            {"distinct": 3, "depth": 2},
+            "P cannot",
+        ),
         (MODEL, tlc.Run("timeout"), {}, "expected no error"),
         (CHECK, tlc.Run("invariant", property="NoPoison", trace=[("Initial", "")]), {"trace": 1}, ""),
         (CHECK, tlc.Run("invariant", property="TypeOK"), {"trace": 0}, "but TypeOK did"),
@@ -166,14 +170,13 @@ def test_every_check_has_figures_and_an_own_name() -> None:
 
 
 def test_every_safety_model_is_tied_to_the_proof() -> None:
+    """A model with a `base` only varies one that is."""
     checks = manifest.load()
-    own = [c for c in checks if c.kind == "model" and c.module in {"MooncakeStore", "MC", "MCRefineInd"}]
-    configs = {c.base: cfg.read(tlc.find(f"{c.base}.cfg")) for c in own}
-    safety = {name for name, of in configs.items() if of.single["SPECIFICATION"] in {"Spec", "WeightedSpec"}}
-    tied = {
-        c.base for c in checks if c.kind in {"model", "refinement"} and c.property == "RefinesInd" and not c.constants
-    }
-    assert tied == safety
+    variants = {entry["name"] for entry in configurations.manifest()["model"] if "base" in entry}
+    own = [c for c in checks if c.kind == "model" and c.module in {"MooncakeStore", "Models", "MCRefineInd"}]
+    safety = {c.name for c in own if c.config().single["SPECIFICATION"] in {"Spec", "WeightedSpec", "MappedSpec"}}
+    tied = {c.base for c in checks if c.kind in {"model", "refinement"} and c.property == "RefinesInd"}
+    assert tied - variants == safety - variants
 
 
 def test_every_replacement_exists() -> None:
@@ -186,16 +189,27 @@ def test_every_replacement_exists() -> None:
                 assert f"\n{operator}" in modules, (check.name, operator)
 
 
-def test_every_property_is_in_a_model_and_kills_a_mutant() -> None:
-    said = [c for c in lint.complaints(manifest.load(), []) if not c.startswith("action")]
-    assert said == []
+def test_every_property_and_action_is_in_a_model_and_every_property_kills_a_mutant() -> None:
+    assert lint.complaints(manifest.load()) == []
 
 
-def test_an_action_is_dead_unless_a_reachability_check_takes_it() -> None:
-    checks = manifest.load()
-    reach = next(c for c in checks if c.kind == "reach")
-    taken = tlc.Run("invariant", trace=[(action, "") for action in lint.actions() if action != "Evict"])
-    assert lint.complaints(checks, [(reach, taken, "")]) == ["action Evict is dead: no reachability check takes it"]
+def test_what_only_a_deleted_check_had_is_missed() -> None:
+    checks = [c for c in manifest.load() if c.name != "MCSibling" and c.property != "OwedNeeds"]
+    assert lint.complaints(checks) == [
+        "property OwedNeeds kills no mutant",
+        "action SiblingLoads is switched on in no model",
+    ]
+
+
+def test_a_configuration_is_the_defaults_with_the_changes_of_its_entry_and_its_base() -> None:
+    base, variant = configurations.of_model("MCDefaultPath"), configurations.of_model("MCDefaultReuse")
+    assert (base.constants["Reqs"], variant.constants["Reqs"]) == ("= {1, 2}", "= {1}")
+    assert base.constants["Preempt"] == variant.constants["Abort"] == "<- FALSE"
+    assert "Preempt" not in variant.constants
+    assert "PinnedNotFreed" in variant.invariants
+    assert "PinsReleased" in configurations.of_model("MCLive").properties
+    with pytest.raises(cfg.CfgError, match=r"manifest\.toml has no entry with the name 'MCTypo'"):
+        configurations.of_model("MCTypo")
 
 
 @pytest.mark.parametrize(
@@ -243,21 +257,6 @@ def test_one_real_run_with_json(tmp_path: Path) -> None:
 
 def test_the_readme_shows_the_recorded_figures() -> None:
     assert readme.current() == readme.table()
-
-
-@pytest.mark.parametrize("root", ["MooncakeStore.tla", "MC.tla"])
-def test_plain_tlc_takes_the_main_configuration_with_either_module(tmp_path: Path, root: str) -> None:
-    """Without the runner's flags and library path. One job keeps the run short; the check `MC` has the real bounds."""
-    for file in SPEC.glob("*.tla"):
-        shutil.copy(file, tmp_path)
-    (tmp_path / "MC.cfg").write_text(cfg.read(SPEC / "MC.cfg").changed({"MaxJob": "= 1"}).text())
-    (tmp_path / ".tlaplus").mkdir()
-    (tmp_path / ".tlaplus/esc.txt").write_text("NO_STATISTICS\n")  # a newer TLC calls home
-    folders = [f"-Djava.io.tmpdir={tmp_path}", f"-Duser.home={tmp_path}"]
-    command = [java.java(), *folders, "-cp", java.jar(), "tlc2.TLC", "-config", "MC.cfg", root]
-    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300, check=False)
-    assert ended.returncode == 0, ended.stdout
-    assert "No error has been found" in ended.stdout
 
 
 def test_the_name_of_a_retired_check_runs_its_successor(capsys):

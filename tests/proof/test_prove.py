@@ -13,7 +13,7 @@ from conformance.tla import tlc
 
 @pytest.mark.timeout(1200)
 def test_the_inductive_model_is_proved_by_both_solvers(capsys, tmp_path):
-    """But for what `spec/proofs.toml` leaves to z3."""
+    """But for what `spec/tools/proofs.toml` leaves to z3."""
     assert main(["--json", str(tmp_path / "result.json")]) == 0
     assert "for sets of any finite size: proved" in capsys.readouterr().out
     results = [r for part in json.loads((tmp_path / "result.json").read_text()) for r in part["results"]]

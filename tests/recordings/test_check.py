@@ -117,7 +117,7 @@ def test_a_rejection_says_what_was_allowed(verdicts):
 
 
 def test_every_rule_is_explained_and_broken_by_a_corruption():
-    text = (ROOT / "spec" / "Trace.tla").read_text()
+    text = (ROOT / "spec" / "tools" / "Trace.tla").read_text()
     section = text.split("(* The rules of each event. *)")[1].split("(* The effects. *)")[0]
     named = set(re.findall(r"^\s*\[?([A-Z]\w+) \|->|\[([A-Z]\w+) \|->|, ([A-Z]\w+) \|->", section, re.MULTILINE))
     written = {name for names in named for name in names if name}

@@ -32,12 +32,35 @@ NO_JOB = {"kind": "none", "request": 0, "generation": 0, "epoch": 0, "items": fr
 NO_MARK = {"state": "none", "step": 0}
 NO_TRACKER = {"generation": 0, "frontier": 0, "retry": frozenset(), "load": "none", "attempts": (0,)}
 START = {
-    "status": ("none",), "prompt": (("a",),), "currentGeneration": (0,), "fullBlocks": (0,), "blockTable": ((0,),), "refCount": (0, 0), "cachedHash": ("none", "none"),
-    "preempted": frozenset(), "makingRoomFor": 0, "pipeline": (NO_STEP,), "calm": False, "epoch": 0, "tracker": (NO_TRACKER,), "nextJob": 1,
-    "job": (NO_JOB,), "ledger": (NO_LED,), "knownStored": frozenset(), "hitFailed": (False,), "stalled": False, "mute": False,
-    "accepted": (0,), "polled": (0,), "forwarded": (0,), "rankJob": ((NO_RK,),), "memory": ((("junk", 0), ("junk", 0)),), "dma": frozenset(),
-    "store": ({("a", 0): ("none", 0)},), "mark": (NO_MARK, NO_MARK),
-}  # fmt: skip
+    "status": ("none",),
+    "prompt": (("a",),),
+    "currentGeneration": (0,),
+    "fullBlocks": (0,),
+    "blockTable": ((0,),),
+    "refCount": (0, 0),
+    "cachedHash": ("none", "none"),
+    "preempted": frozenset(),
+    "makingRoomFor": 0,
+    "pipeline": (NO_STEP,),
+    "calm": False,
+    "epoch": 0,
+    "tracker": (NO_TRACKER,),
+    "nextJob": 1,
+    "job": (NO_JOB,),
+    "ledger": (NO_LED,),
+    "knownStored": frozenset(),
+    "hitFailed": (False,),
+    "stalled": False,
+    "mute": False,
+    "accepted": (0,),
+    "polled": (0,),
+    "forwarded": (0,),
+    "rankJob": ((NO_RK,),),
+    "memory": ((("junk", 0), ("junk", 0)),),
+    "dma": frozenset(),
+    "store": ({("a", 0): ("none", 0)},),
+    "mark": (NO_MARK, NO_MARK),
+}
 WAITING = {**START, "status": ("waiting",)}
 SENT = {
     **NO_STEP,
@@ -47,11 +70,27 @@ SENT = {
     "jobs": frozenset({1}),
 }
 ADMITTED = {
-    **START, "status": ("running",), "currentGeneration": (1,), "fullBlocks": (1,), "blockTable": ((1,),), "refCount": (2, 0), "pipeline": (SENT,), "nextJob": 2,
-    "tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1},), "ledger": ({**NO_LED, "state": "live", "held": frozenset({1})},),
-    "job": ({**NO_JOB, "kind": "store", "request": 1, "generation": 1, "items": frozenset({Fun(index=1, block=1, hash="a")})},),
+    **START,
+    "status": ("running",),
+    "currentGeneration": (1,),
+    "fullBlocks": (1,),
+    "blockTable": ((1,),),
+    "refCount": (2, 0),
+    "pipeline": (SENT,),
+    "nextJob": 2,
+    "tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1},),
+    "ledger": ({**NO_LED, "state": "live", "held": frozenset({1})},),
+    "job": (
+        {
+            **NO_JOB,
+            "kind": "store",
+            "request": 1,
+            "generation": 1,
+            "items": frozenset({Fun(index=1, block=1, hash="a")}),
+        },
+    ),
     "mark": ({"state": "promised", "step": 1}, NO_MARK),
-}  # fmt: skip
+}
 
 
 @pytest.fixture
@@ -133,7 +172,7 @@ def test_a_bound_does_not_pass_while_bytes_move(adapter):
     hold_and_confirm(adapter)
     queued, running, ready = (({"state": s, "bad": frozenset[int]()},) for s in ("queued", "running", "ready"))
     adapter.do("RankStart", {**ADMITTED, "rankJob": (queued,)}, {**ADMITTED, "rankJob": (running,)})
-    moving = {**ADMITTED, "rankJob": (running,), "dma": frozenset({Fun(rank=1, job=1, idx=1)})}
+    moving = {**ADMITTED, "rankJob": (running,), "dma": frozenset({Fun(rank=1, job=1, index=1)})}
     with pytest.raises(Divergence, match="its bytes move"):
         adapter.do("RankExpire", moving, {**moving, "rankJob": (ready,)})
     adapter.do("RankExpire", {**moving, "dma": frozenset()}, {**moving, "rankJob": (ready,)})

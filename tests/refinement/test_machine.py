@@ -7,12 +7,12 @@ from unittest import mock
 
 import pytest
 
+from conformance.model import manifest
 from conformance.refinement import counterexamples, machine, pages, tour
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.refinement.twins.patches import PATCHES
 from conformance.refinement.world import Divergence
 from conformance.tla import graph, module, tlc
-from conformance.tla.tlc import SPEC
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.metadata import LedgerWorkerMetadata
 from kvledger.worker.memory.layout import CacheLayout
@@ -27,9 +27,9 @@ MADE_ANEW = ("no-pins", "hit-offered-again", "reset-keeps-keys")
 sliced = functools.cache(graph.export)
 
 
-@pytest.mark.parametrize("name", tour.NIGHTLY)
+@pytest.mark.parametrize("name", [tour.WHOLE, *tour.NIGHTLY])
 def test_the_connector_follows_the_model(name):
-    """Stores and loads on two ranks. `test_tours.py` has the graphs of the other slices, and runs the machine on them."""
+    """All of the main case, and loads on two ranks. `test_tours.py` runs the machine on the other slices."""
     result = machine.run(sliced(name))
     assert result["failure"] == ""
     assert set(result["actions"]) == {action for _, action, _ in sliced(name).edges}
@@ -122,7 +122,7 @@ def test_kept_counterexamples_are_those_of_todays_model():
 
 def test_lengths_are_those_that_the_specification_records():
     """Of state properties: for them TLC's counterexample is the shortest one."""
-    counts = json.loads((SPEC / "counts.json").read_text())
+    counts = manifest.counts()
     kept = json.loads(counterexamples.FILE.read_text())
     shortest = [c.name for c in counterexamples.checks() if c.name in kept and not c.temporal]
     assert len(shortest) > 20

@@ -5,8 +5,7 @@ import pytest
 from conformance.refinement import machine, tour
 from conformance.refinement.twins import table as twins
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
-from conformance.tla import cfg, graph
-from conformance.tla.tlc import SPEC
+from conformance.tla import cfg, configurations, graph
 
 pytestmark = pytest.mark.timeout(2700)  # TLC makes all graphs for the first test, beside five other processes
 
@@ -23,8 +22,8 @@ def test_graphs_are_fit_to_test_by_and_reviewed(graphs):
 
 def test_every_slice_is_toured_and_locked():
     listed = {*tour.SLICES, *tour.NIGHTLY}
-    slices = {p.stem.removeprefix("slice-") for p in (SPEC / "slices").glob("slice-*.cfg")}
-    assert slices == listed
+    slices = {entry["name"] for entry in configurations.read(configurations.SLICES)["slice"]}
+    assert slices == {*listed, tour.WHOLE}
     assert set(graph.read_lock(tour.LOCK)) == listed
 
 

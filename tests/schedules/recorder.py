@@ -1,4 +1,4 @@
-"""Watches a rank's threads, and writes down what they do as actions of `spec/RankTransfers.tla`.
+"""Watches a rank's threads, and writes down what they do as actions of `spec/models/RankTransfers.tla`.
 
 The recorder judges nothing: it names each step where the code takes it, and TLC decides whether the model allows the step.
 A slot of the model is one row of staging memory. The row counts as taken from its first use on.

@@ -1,4 +1,4 @@
-"""TLC follows recordings of a rank's threads through `spec/RankTransfers.tla`."""
+"""TLC follows recordings of a rank's threads through `spec/models/RankTransfers.tla`."""
 
 import re
 from pathlib import Path
@@ -6,6 +6,9 @@ from pathlib import Path
 from conformance.tla import cfg, tlc
 from tests.schedules.store import BLOCKS
 
+INVARIANTS = sorted(
+    {name for model in ("MCRankLoad", "MCRankStore") for name in cfg.read(tlc.find(f"{model}.cfg")).invariants}
+)
 CONFIGURATION = cfg.Cfg(
     {"SPECIFICATION": "TraceSpec"},
     {
@@ -15,7 +18,7 @@ CONFIGURATION = cfg.Cfg(
         "Slots": "<- AllSlots",
         "Threads": "<- AllThreads",
     },
-    (*cfg.read(tlc.find("MCRankLoad.cfg")).invariants, "Tell"),
+    (*INVARIANTS, "Tell"),
 )
 
 
@@ -40,7 +43,7 @@ def refused(recordings: list[list[tuple]], folder: Path) -> list[tuple | None]:
     text = "\n".join(["---- MODULE RankTraceData ----", "EXTENDS Integers", *lines, "====\n"])
     (folder / "RankTraceData.tla").write_text(text, encoding="utf-8")
     output, code = tlc.launch(
-        tlc.find("RankTrace.tla"), CONFIGURATION.text(), folder, timeout_s=1200, folders=(tlc.SPEC, folder)
+        tlc.find("RankTrace.tla"), CONFIGURATION.text(), folder, timeout_s=1200, folders=(*tlc.FOLDERS, folder)
     )
     followed = {int(n): int(line) for n, line in re.findall(r'^<<"FOLLOWED", (\d+), (\d+)>>', output, re.M)}
     if code != 0 or len(followed) != len(recordings):

@@ -176,7 +176,7 @@ def test_what_counts_as_a_broken_place(file: str, text: str, wrong: str) -> None
 
 def test_what_counts_as_a_broken_link() -> None:
     page = ROOT / "docs/README.md"
-    text = "# A `b`: C\n[ok](internals/protocol.md) [ok](#a-b-c) [ok](../spec/README.md#mutants) [ok](https://x) `[no](code)`\n"
+    text = "# A `b`: C\n[ok](internals/protocol.md) [ok](#a-b-c) [ok](../spec/README.md#the-proof) [ok](https://x) `[no](code)`\n"
     assert broken_links(page, text) == []
     bad = ["gone.md", "#a-b", "internals/protocol.md#gone", "../../outside.md"]
     assert broken_links(page, text + " ".join(f"[bad]({link})" for link in bad)) == bad

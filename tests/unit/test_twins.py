@@ -9,6 +9,7 @@ from conformance.model import manifest
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.refinement.twins.patches import PATCHES
 from conformance.refinement.twins.table import TWINS
+from conformance.tla import configurations
 from kvledger.scheduler.lookup.questions import leading
 from tests.twins import put_back
 from tests.twins.edits import Edit, edits_of
@@ -26,8 +27,7 @@ LEADING = "scheduler.lookup.questions:leading"
 
 
 def test_each_mutant_of_a_safety_property_has_a_twin_or_a_reason():
-    liveness = manifest.liveness_names()
-    of_safety = {name for name, broken in MUTANTS.items() if broken not in liveness}
+    of_safety = {name for name, broken in MUTANTS.items() if not configurations.is_liveness(broken)}
     assert sorted(of_safety - TWINNED - EXPLAINED) == [], "add these mutants to a table; see tests/twins/README.md"
 
 

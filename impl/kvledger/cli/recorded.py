@@ -129,7 +129,7 @@ class _Reader:
             self._line.begin(job.unsafe)
 
     def _clashes(self, block: int, name: str, gen: int) -> bool:
-        """The rule PinnedNotFreed of spec/Trace.tla: what a job uses is in no other table under another hash."""
+        """The rule PinnedNotFreed of spec/tools/Trace.tla: what a job uses is in no other table under another hash."""
         job = self._jobs.get(self._used.get(block, 0))
         return job is not None and (job.gen != gen if job.alone else job.names[block] != name)
 

@@ -1,6 +1,7 @@
 """Moves the objects of one cache group with the loop of `copy_loop.py`, which copies and sums in one pass.
 
-Model: `spec/RankTransfers.tla`. A load into blocks writes before it knows that the bytes are right. So the caller must guard the
+Model: `spec/models/RankTransfers.tla`.
+A load into blocks writes before it knows that the bytes are right. So the caller must guard the
 job meanwhile, and each block whose bytes turn out wrong is cleared here.
 """
 
