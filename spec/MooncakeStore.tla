@@ -786,7 +786,7 @@ Next == SchedulerNext \/ EnvironmentNext \/ \E k \in Ranks : RankNext(k) \/ DmaN
 Spec == Init /\ [][Next]_vars
 
 -----------------------------------------------------------------------------
-(* The choices of MC.cfg, which keep the main case small.  models/Models.tla has those of the other models. *)
+(* The choices of MC.cfg, which keep the main case small.  MC.tla has those of the other models. *)
 MainPrompts == {<<"a", "b">>, <<"c">>, <<"d">>}    \* each letter is the hash of a block; nothing is shared
 HasSave(h) == HashInFlight(h) \/ h \in knownStored
 MainArrivals(r, p) ==                              \* id 1 grows to two blocks; id 2 is used for "c", and then for "d"

@@ -156,7 +156,7 @@ OwedNeeds == makingRoomFor # 0 => /\ status[makingRoomFor] = "running" /\ fullBl
 DmaHasJob == \A t \in TouchesBlock : rankJob[t.rank][t.job].state \in {"running", "quarantined"}
 
 -----------------------------------------------------------------------------
-(* LIVENESS, under the fairness of models/Models.tla and after the environment has become calm *)
+(* LIVENESS, under the fairness of MC.tla and after the environment has become calm *)
 
 PinsReleased == []<>(Pinned = {})                                  \* every pin is given back
 BlocksComeBack == []<>(\A b \in Blocks : refCount[b] = 0)          \* every block comes back when nothing runs

@@ -27,7 +27,7 @@ def complaints(checks: list[Check]) -> list[str]:
     taken = {
         action
         for model, config in models
-        if vacuity.applies_to(model) and "Prompts" in config.constants
+        if vacuity.applies_to(model) and vacuity.is_of_mooncake_store(config)
         for action in actions()
         if vacuity.is_switched_on(action, config) and action not in model.ruled_out
     }

@@ -81,11 +81,11 @@ def load() -> list[Check]:
 
 
 def _model(entry: dict[str, Any]) -> Check:
-    own = {"module": entry.get("module", "Models"), "unmapped": entry.get("unmapped", "")}
+    own = {"module": entry.get("module", "MC"), "unmapped": entry.get("unmapped", "")}
     return Check(
         name=entry["name"], kind="model", base=entry["name"], bounds=entry["bounds"],
         deep=entry.get("deep", False), traces=entry.get("traces", 0), ruled_out=tuple(entry.get("ruled_out", ())),
-        **(REFINES | {"unmapped": "Models"} if entry.get("refines") else own),
+        **(REFINES | {"unmapped": "MC"} if entry.get("refines") else own),
     )  # fmt: skip
 
 
@@ -116,7 +116,7 @@ def _bug(entry: dict[str, Any]) -> Check:
 
 def _reach(entry: dict[str, Any]) -> Check:
     return Check(
-        name=f"MCReach_{entry['name']}", kind="reach", module=entry.get("module", "Models"), base=entry["base"],
+        name=f"MCReach_{entry['name']}", kind="reach", module=entry.get("module", "MC"), base=entry["base"],
         constants=entry.get("set", {}), bounds=f"as {entry['base']}", mechanism=entry["fact"], specification="Spec",
         **_violating(f"Never_{entry['name']}"),
     )  # fmt: skip

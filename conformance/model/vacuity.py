@@ -31,6 +31,11 @@ def applies_to(check: Check) -> bool:
     return check.kind == "model" and not check.traces and check.name not in ABOUT_TLC
 
 
+def is_of_mooncake_store(config: cfg.Cfg) -> bool:
+    """Whether a configuration is one of the main model. The smaller models have their own actions and witnesses."""
+    return "Prompts" in config.constants
+
+
 def unbroken(model: Check, checks: Iterable[Check]) -> list[str]:
     """The properties of a model that no mutant breaks within its bounds."""
     mutants = [check for check in checks if check.kind in ("mutant", "borrowed") and check.base == model.name]
@@ -42,12 +47,13 @@ def unbroken(model: Check, checks: Iterable[Check]) -> list[str]:
 def run(model: Check, checks: Iterable[Check], *, timeout_s: float, short: bool) -> tlc.Run:
     """Check a model, and note in `Run.vacuous` what the rule finds."""
     config, properties = model.config(), unbroken(model, checks)
-    witnesses = [name for name in properties if f"Witness_{name}" in module.known(model.module)]
+    has_witnesses = "Witnesses" if is_of_mooncake_store(config) else model.module
+    witnesses = [name for name in properties if f"Witness_{name}" in module.known(has_witnesses)]
 
     def watch(root: str, watched: cfg.Cfg) -> tlc.Run:
         if witnesses:
             watched = watched.changed({}, invariants=(*watched.invariants, "Watch"))
-        text = _watcher(root, witnesses)
+        text = _watcher(f"{root}, Witnesses" if is_of_mooncake_store(config) else root, witnesses)
         return tlc.check("Watched", watched.text(), text=text, coverage=True, timeout_s=timeout_s, short=short)
 
     if model.unmapped:
@@ -84,8 +90,7 @@ def is_switched_on(action: str, config: cfg.Cfg) -> bool:
     """Whether the configuration allows the action, and has the feature that the action belongs to."""
     if config.constants.get(action) == configurations.OFF:
         return False
-    is_of_mooncake_store = "Prompts" in config.constants
-    feature = configurations.manifest()["needs"].get(action) if is_of_mooncake_store else None
+    feature = configurations.manifest()["needs"].get(action) if is_of_mooncake_store(config) else None
     return feature is None or config.constants.get(feature, "") not in SWITCHED_OFF
 
 

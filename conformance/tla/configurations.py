@@ -51,6 +51,11 @@ def _of_entry(entry: dict[str, Any]) -> cfg.Cfg:
 
 
 def _changed(base: cfg.Cfg, entry: dict[str, Any]) -> cfg.Cfg:
+    for action in entry.get("on", ()):
+        if action not in base.constants:
+            raise cfg.CfgError(
+                f"{entry['name']}: `on` has {action!r}, which is not switched off. Remedy: correct or remove that name"
+            )
     constants = dict.fromkeys(entry.get("on", ()), "") | dict.fromkeys(entry.get("off", ()), OFF) | entry.get("set", {})
     config = base.changed(
         constants, specification=entry.get("specification", ""), constraint=entry.get("constraint", "")
@@ -74,4 +79,4 @@ def is_liveness(name: str) -> bool:
 
 
 def _definition(name: str) -> str:
-    return module.known("Models").get(name, "").replace("<<>>", "")
+    return module.known("MC").get(name, "").replace("<<>>", "")

@@ -16,7 +16,8 @@ from typing import Any, TypeVar
 
 from conformance.tla import configurations, tlc, value
 
-TLC_TIMEOUT_S = 300
+TLC_TIMEOUT_S = 900
+"""Of CPU time. The whole graph of the main case needs about three minutes."""
 _TEXT = r'(?:[^"\\]|\\.)*'
 _NODE = re.compile(rf'(-?\d+) \[label="({_TEXT})"(?:,tooltip="{_TEXT}")?(,style = filled)?\];?')
 _EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="(\w+)(?:\(.*\))?"(?:,\w+="\w+")*\];?')

@@ -1,6 +1,6 @@
 ------------------------------- MODULE Export -------------------------------
 (* Slices of the model small enough to walk every edge of.  slices.toml says what each leaves out. *)
-EXTENDS Models
+EXTENDS MC
 
 (* What happens around the first job is the slice; before it the scene is set, after it nobody new comes. *)
 ArriveFirst(r, p) == nextJob = 1 /\ r = Min({x \in Reqs : status[x] = "none"}) /\ CoreIdle

@@ -1,7 +1,7 @@
 ------------------------------ MODULE MCMutants ------------------------------
 (* The wrong versions: each replaces one operator of the model (see mutants/registry.toml, which names the bug it stands
    for and the property that must fail).  Nothing in the model knows of them.                                          *)
-EXTENDS Models
+EXTENDS MC
 
 Yes == TRUE
 Yes1(x) == TRUE

@@ -47,6 +47,14 @@ def test_the_main_case_has_no_deadlock_on_one_rank(top, arguments):
     assert run.result == "pass", run.output
 
 
+@pytest.mark.deep
+def test_a_printed_configuration_of_another_model_runs_with_mc_tla(top, capsys):
+    assert main.main(["--cfg", "MCOutage"]) == 0
+    (top / "Printed.cfg").write_text(capsys.readouterr().out)
+    run = plain_tlc(top, "-deadlock -config Printed.cfg MC.tla")
+    assert (run.result, run.distinct) == ("pass", manifest.counts()["MCOutage"]["distinct"]), run.output
+
+
 def steps(run, *actions):
     return [(action, value.state(text)) for action, text in run.trace if action in actions]
 

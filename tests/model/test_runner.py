@@ -173,7 +173,7 @@ def test_every_safety_model_is_tied_to_the_proof() -> None:
     """A model with a `base` only varies one that is."""
     checks = manifest.load()
     variants = {entry["name"] for entry in configurations.manifest()["model"] if "base" in entry}
-    own = [c for c in checks if c.kind == "model" and c.module in {"MooncakeStore", "Models", "MCRefineInd"}]
+    own = [c for c in checks if c.kind == "model" and c.module in {"MooncakeStore", "MC", "MCRefineInd"}]
     safety = {c.name for c in own if c.config().single["SPECIFICATION"] in {"Spec", "WeightedSpec", "MappedSpec"}}
     tied = {c.base for c in checks if c.kind in {"model", "refinement"} and c.property == "RefinesInd"}
     assert tied - variants == safety - variants
@@ -210,6 +210,12 @@ def test_a_configuration_is_the_defaults_with_the_changes_of_its_entry_and_its_b
     assert "PinsReleased" in configurations.of_model("MCLive").properties
     with pytest.raises(cfg.CfgError, match=r"manifest\.toml has no entry with the name 'MCTypo'"):
         configurations.of_model("MCTypo")
+
+
+def test_a_misspelled_action_is_refused_instead_of_staying_off(monkeypatch) -> None:
+    monkeypatch.setitem(configurations.manifest(), "model", [{"name": "MCMisspelled", "on": ["Premept"]}])
+    with pytest.raises(cfg.CfgError, match="MCMisspelled: `on` has 'Premept', which is not switched off"):
+        configurations.of_model("MCMisspelled")
 
 
 @pytest.mark.parametrize(

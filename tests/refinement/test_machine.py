@@ -27,6 +27,7 @@ MADE_ANEW = ("no-pins", "hit-offered-again", "reset-keeps-keys")
 sliced = functools.cache(graph.export)
 
 
+@pytest.mark.timeout(2700)  # the main case takes four minutes on a core of its own
 @pytest.mark.parametrize("name", [tour.WHOLE, *tour.NIGHTLY])
 def test_the_connector_follows_the_model(name):
     """All of the main case, and loads on two ranks. `test_tours.py` runs the machine on the other slices."""
