@@ -21,7 +21,7 @@ from bench.replay.models import MODELS
 from bench.replay.trace import Trace, read
 from bench.result_files import Results
 from bench.sides import REAL_DISK, REAL_ENGINES, SIMULATED_GPU
-from kvledger.sizing.reading import TraceError
+from kvledger.analysis.sizing.reading import TraceError
 
 BENCHMARKS = {
     "decode_steps": "scheduler CPU of an idle decode step, by number of requests",

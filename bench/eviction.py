@@ -14,7 +14,7 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import Findings, Options
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.disk.usage import OWN_BYTES, cost
 from kvledger.tier import Stored
 
@@ -49,13 +49,13 @@ def run(options: Options) -> Findings:
 
 def _stretches(root: Path, files: int, round_trip_s: float, writers: int) -> Iterator[tuple[float, float, float]]:
     """New writers replace a full folder's content once. Yields the three figures of each tenth of that work."""
-    filled = Folder(root / "full", OWN_BYTES + files * cost(len(CONTENT)))
-    with_room = Folder(root / "with room")
+    filled = DiskTier(root / "full", OWN_BYTES + files * cost(len(CONTENT)))
+    with_room = DiskTier(root / "with room")
     filled.open()
     with_room.open()
     once = files // BLOCKS
     _write([filled], range(once))
-    full = [Folder(filled.root) for _ in range(writers)]
+    full = [DiskTier(filled.root) for _ in range(writers)]
     for first in range(once, 2 * once, once // STRETCHES):
         turns = range(first, first + once // STRETCHES)
         with _delayed_calls(round_trip_s) as calls:
@@ -72,7 +72,7 @@ def _keys(turn: int, group: int, count: int) -> list[str]:
     return [f"kvl2@bench@r0@g{group}@{chance.getrandbits(64):016x}" for _ in range(count)]
 
 
-def _write(folders: Sequence[Folder], turns: range) -> float:
+def _write(folders: Sequence[DiskTier], turns: range) -> float:
     """Returns the seconds of the writes."""
     seconds = 0.0
     for turn in turns:

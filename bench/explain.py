@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from bench.harness import Findings, Options
-from kvledger.sizing.format import BLOCK_TOKENS, FINE_TOKENS, MARK_EVERY, POSITION_BITS, Line, Prefill
+from kvledger.scheduler.record.format import BLOCK_TOKENS, FINE_TOKENS, MARK_EVERY, POSITION_BITS, Line, Prefill
 
 TURN_TOKENS = 2048
 AGENTS = 1000

@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, cast
 
-from kvledger.faults import Faults
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.native import one_per_key
 from kvledger.mooncake.selftest import MARK
+from kvledger.runtime.faults import Faults
 
 logger = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ GATE_TIMEOUT_S = 120.0
 
 def _wait(event: threading.Event, timeout_s: float) -> bool:
     """kvledger measures in running time. In real time, a pause of the process would swallow a delay."""
-    from kvledger.clock import wait_running  # not at the top: a test imports this module with kvledger 0.3.0
+    from kvledger.runtime.clock import wait_running  # not at the top: a test imports this module with kvledger 0.3.0
 
     return wait_running(event.wait, timeout_s)
 

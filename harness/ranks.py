@@ -7,11 +7,11 @@ from typing import Any
 import torch
 
 from kvledger.cache.floats import Floats
-from kvledger.clock import running_time
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.join import store_health
 from kvledger.protocol import Job, Report, StepPlan
+from kvledger.runtime.clock import running_time
 from kvledger.settings.config import Settings
 from kvledger.worker.parts import RankParts
 from kvledger.worker.side import RankSide, StepResults

@@ -14,7 +14,7 @@ readonly TESTS=(
     tests/unit/worker/memory/test_checksum.py                                 # xxhash
     tests/unit/worker/memory/test_compression.py                              # zstandard
     tests/unit/local_store/test_shared_memory.py                              # msgspec
-    tests/unit/misses/test_causes.py                                          # numpy
+    tests/unit/analysis/misses/test_causes.py                                          # numpy
     tests/unit/vllm_glue/test_compat.py                                       # packaging
     tests/unit/cli/test_gauges.py                                             # prometheus_client, rich
     tests/unit/cli/test_serve.py                                              # pyyaml

@@ -1,4 +1,4 @@
-"""The simulated disk. It delays and counts the reads of `Folder`, whichever thread makes them."""
+"""The simulated disk. It delays and counts the reads of `DiskTier`, whichever thread makes them."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -6,7 +6,7 @@ from typing import Any
 from unittest import mock
 
 from bench.gpu import Timetable, sleep_until
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 
 
 class Disk:
@@ -18,12 +18,12 @@ class Disk:
         self._bytes_per_s = bytes_per_s
         self._timetable = Timetable()
         of_0_6 = ("read_into", "read_leading")
-        for name in ("read_each",) if hasattr(Folder, "read_each") else of_0_6:
-            stack.enter_context(mock.patch.object(Folder, name, self._delayed(getattr(Folder, name))))
+        for name in ("read_each",) if hasattr(DiskTier, "read_each") else of_0_6:
+            stack.enter_context(mock.patch.object(DiskTier, name, self._delayed(getattr(DiskTier, name))))
 
     def _delayed(self, read: Any) -> Any:
-        def delayed(folder: Folder, keys: str | Sequence[str], rows: Any) -> Any:
-            answers = read(folder, keys, rows)
+        def delayed(tier: DiskTier, keys: str | Sequence[str], rows: Any) -> Any:
+            answers = read(tier, keys, rows)
             pairs = [(keys, answers)] if isinstance(keys, str) else zip(keys, answers, strict=False)
             sizes = {key: size for key, size in pairs if isinstance(size, int)}
             if sizes:

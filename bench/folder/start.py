@@ -12,7 +12,7 @@ from bench.engine import BenchEngine
 from bench.folder.stores import with_folder
 from bench.harness import KVLEDGER, Options
 from bench.prompts import prompt_of
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 
 FILES, QUICK_FILES = 1_000_000, 10_000
 PROGRESS_FILES = 100_000
@@ -38,7 +38,7 @@ def measure(work: Path, options: Options) -> Comparison:
 
 def _make_files(disk: Path, count: int, say: Callable[[str], None]) -> None:
     """Empty files with the names and places of real objects."""
-    folder = Folder(disk)
+    folder = DiskTier(disk)
     folder.open()
     for number in range(count):
         if number % PROGRESS_FILES == 0:

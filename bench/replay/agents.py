@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from kvledger.sizing.format import BLOCK_TOKENS, Line
+from kvledger.scheduler.record.format import BLOCK_TOKENS, Line
 
 
 def convert(files: Sequence[Path], sessions: int, minutes: float, seed: int) -> list[Line]:

@@ -17,9 +17,9 @@ from bench.replay.fleet import Case
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace
 from harness.children import run_module
-from kvledger.sizing.fleet import Fleet
-from kvledger.sizing.format import Facts
-from kvledger.sizing.period import Period
+from kvledger.analysis.sizing.fleet import Fleet
+from kvledger.analysis.sizing.period import Period
+from kvledger.scheduler.record.format import Facts
 
 PLANNED, PLANNED_BACK, ENDLESS = CALCULATED = "plan, memory", "plan, write-back", "plan, endless store"
 """The columns that `kvledger plan` calculates."""

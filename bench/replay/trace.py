@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.replay.arrival import BLOCK_TOKENS, Arrival
-from kvledger.sizing.reading import FORMAT, TraceError
-from kvledger.sizing.routing import Routing, route
-from kvledger.sizing.trace import Request, read_trace
-from kvledger.sizing.traffic import Traffic
+from kvledger.analysis.sizing.reading import FORMAT, TraceError
+from kvledger.analysis.sizing.routing import Routing, route
+from kvledger.analysis.sizing.trace import Request, read_trace
+from kvledger.analysis.sizing.traffic import Traffic
 
 
 @dataclass(frozen=True, slots=True)

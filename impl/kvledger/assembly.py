@@ -20,7 +20,7 @@ class Parts:
 
     clock: Callable[[], float] | None = None
     """Seconds, monotonic: every bound and backoff of the two sides is measured by it. None: the two clocks of
-    `kvledger.clock`, which are real time for leases, and running time for limits on silence."""
+    `kvledger.runtime.clock`, which are real time for leases, and running time for limits on silence."""
     connect_store: ConnectStore = MooncakeClient.connect
     record_fence: Callable[[torch.device], Fence] = record_fence
     scheduler_side: type[SchedulerSide] = SchedulerSide

@@ -25,10 +25,8 @@ from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cache.token_data import without_unsafe_loads
-from kvledger.clock import running_time
 from kvledger.disk.place import folder_path
 from kvledger.errors import UnsupportedError
-from kvledger.faults import Faults
 from kvledger.identity.agreement import agreed_facts
 from kvledger.identity.model import override_facts
 from kvledger.identity.namespace import build_keys, engine_facts
@@ -44,6 +42,8 @@ from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.observe.store_watch import watch_store
 from kvledger.protocol import Result
 from kvledger.refusals import check_hits_are_right, moves_nothing
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings

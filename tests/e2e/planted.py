@@ -9,7 +9,7 @@ from unittest import mock
 from harness.faults import Fault, FaultyStore, Gate
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe.savings import TokenTime
@@ -55,13 +55,13 @@ def new_option_of_vllm(config):
 
 
 def slow_disk(_config):
-    has_each = Folder.has_each
+    has_each = DiskTier.has_each
 
     def late(folder, keys):
         time.sleep(3)
         return has_each(folder, keys)
 
-    Folder.has_each = late
+    DiskTier.has_each = late
 
 
 def bug(_config):

@@ -1,4 +1,4 @@
-"""A real engine on conda-forge's Python 3.12, whose standard library lacks several system calls (`kvledger/syscalls.py`)."""
+"""A real engine on conda-forge's Python 3.12, whose standard library lacks several system calls (`runtime/syscalls.py`)."""
 
 import json
 import os

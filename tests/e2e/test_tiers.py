@@ -9,7 +9,7 @@ import pytest
 
 from harness.cluster import running_cluster
 from harness.serving import ANSWER_TIMEOUT_S
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
@@ -68,7 +68,7 @@ def kill_store_and_engine(variables):
 
 
 def test_a_hot_prompt_and_two_chats_hit_as_in_vllms_own_cache(tmp_path, environment):
-    model, folder = TinyModel.make("qwen3_next", tmp_path), Folder(tmp_path / "disk")
+    model, folder = TinyModel.make("qwen3_next", tmp_path), DiskTier(tmp_path / "disk")
     variables = environment | {
         "KVLEDGER_DISK_DIR": str(tmp_path / "disk"),
         "KVLEDGER_DISK_SIZE": str(ROOM_BYTES),

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from harness.audit import store_client
 from kvledger.ageing import goes_first
-from kvledger.disk.folder import Folder
 from kvledger.disk.layout import SUBFOLDERS
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import show_local_store
 from kvledger.local_store.master import WATERMARK
 from kvledger.mooncake.master_metrics import read_space
@@ -26,7 +26,7 @@ class Ballast:
         self._client.remove_all(True)
         self._is_wanted = wanted
         if wanted and disk_dir:
-            _fill_folder(Folder(disk_dir, STORE_BYTES))
+            _fill_folder(DiskTier(disk_dir, STORE_BYTES))
         self._written_before_first_story = None
         self._written_before_story = 0
 
@@ -50,7 +50,7 @@ class Ballast:
         return is_ballast_gone or goes_first(written - self._written_before_story, WATERMARK * STORE_BYTES)
 
 
-def _fill_folder(folder: Folder) -> None:
+def _fill_folder(folder: DiskTier) -> None:
     """The files are sparse. The limit is just what they take, so the first write evicts."""
     folder.open()
     for number in range(STORE_BYTES // OBJECT_BYTES):

@@ -7,7 +7,7 @@ import itertools
 import os
 from collections.abc import Sequence
 
-from kvledger.sizing.format import FINE_TOKENS, WINDOW
+from kvledger.scheduler.record.format import FINE_TOKENS, WINDOW
 from tests.generated.client import Client
 from tests.generated.reference import FIRST_PICTURE, NEXT_TOKEN, UNCHECKED_COPIES
 from tests.generated.story import Setup, is_picture

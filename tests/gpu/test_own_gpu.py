@@ -12,13 +12,13 @@ import pytest
 
 from harness.cluster import Cluster, running_cluster
 from harness.ranks import BareRank
-from kvledger.background import call_within
 from kvledger.mooncake import own_gpu
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.join import join_for_engine
 from kvledger.mooncake.linked_calls import address_of, call_pointer
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
+from kvledger.runtime.background import call_within
 from kvledger.settings.loading import load_settings
 from tests.gpu import scenarios
 from tests.support.limits import HANG_S

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, ensure_local_store, running_local_store
 from kvledger.local_store.master import end_master, start_master
@@ -58,8 +58,8 @@ def bare_master() -> Iterator[str]:
 
 
 @pytest.fixture
-def folder(tmp_path) -> Folder:
-    return Folder(tmp_path / "disk")
+def folder(tmp_path) -> DiskTier:
+    return DiskTier(tmp_path / "disk")
 
 
 @pytest.fixture

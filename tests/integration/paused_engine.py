@@ -9,8 +9,8 @@ import time
 from pathlib import Path
 from types import SimpleNamespace
 
+from kvledger.runtime.times import ANSWER_VALID_S
 from kvledger.settings.config import Settings
-from kvledger.times import ANSWER_VALID_S
 from tests.support.live import live_engine
 from tests.support.pauses import pause
 

@@ -13,8 +13,8 @@ from kvledger.errors import StoreError
 from kvledger.local_store.attachment import list_keys, running_local_store
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
+from kvledger.runtime.times import UNREACHABLE_PEER_S
 from kvledger.settings.loading import load_settings
-from kvledger.times import UNREACHABLE_PEER_S
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
 from tests.support import ranks

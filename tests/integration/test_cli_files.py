@@ -12,7 +12,7 @@ import torch
 
 from kvledger.cli import disk_check, doctor
 from kvledger.cli.verify.store import config_for_check
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import list_keys, running_local_store
@@ -45,7 +45,7 @@ def signed(space, key):
 def folder(tmp_path, monkeypatch):
     """It has three blocks of each namespace."""
     monkeypatch.setenv("KVLEDGER_EMBEDDED_DIR", str(tmp_path / "store"))
-    folder = Folder(tmp_path / "disk")
+    folder = DiskTier(tmp_path / "disk")
     folder.open()
     for space in (OURS, OTHERS):
         for key in space.object_keys(shard=1, names=NAMES[:3]):
@@ -109,7 +109,7 @@ def directory(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("store_is", ["running", "stopped", "restarted"])
 def test_clear_is_final_for_all_folders_of_later_engines(directory, tmp_path, store_is):
-    folders = [Folder(tmp_path / name) for name in ("first", "second")]
+    folders = [DiskTier(tmp_path / name) for name in ("first", "second")]
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(running_local_store(directory, 32 << 20))
         for folder in folders:
@@ -134,7 +134,7 @@ def test_clear_is_final_for_all_folders_of_later_engines(directory, tmp_path, st
 
 def test_an_engine_inherits_the_folder_of_the_stores_starter_and_clear_is_final(start_store, tmp_path, caplog):
     caplog.set_level("INFO", "kvledger")
-    folder = Folder(tmp_path / "disk")
+    folder = DiskTier(tmp_path / "disk")
     store = start_store(disk_dir=str(folder.root), disk_size="32MiB")
     serve(store, weights_version="1")
     assert (len(keys_in(folder)), folder.usage()[1]) == (5, 32 << 20)
@@ -161,7 +161,7 @@ def test_only_an_engine_that_inherits_a_folder_warns_and_does_so_once(start_stor
 
 
 def test_only_a_process_with_its_own_disk_size_changes_the_limit(start_store, tmp_path):
-    folder = Folder(tmp_path / "disk", 1 << 30)
+    folder = DiskTier(tmp_path / "disk", 1 << 30)
     store = start_store(disk_dir=str(folder.root), disk_size="32MiB")
     folder.open()  # as an engine on another host does
     serve(store)
@@ -171,7 +171,7 @@ def test_only_a_process_with_its_own_disk_size_changes_the_limit(start_store, tm
 
 
 def test_an_engine_can_decline_a_folder_and_the_store_command_replaces_the_starters(start_store, tmp_path):
-    of_engine, of_command = Folder(tmp_path / "engine"), Folder(tmp_path / "command")
+    of_engine, of_command = DiskTier(tmp_path / "engine"), DiskTier(tmp_path / "command")
     small = {"global_segment_size": "16MiB"}
     store = start_store(disk_dir=str(of_engine.root))
     serve(store, cache_prefix="before", inherit_disk_dir=False)
@@ -239,7 +239,7 @@ def test_a_clear_during_an_upgrade_says_that_the_old_store_has_no_lock(folder, s
 
 
 def test_clear_removes_nothing_while_a_copy_runs(folder, monkeypatch):
-    monkeypatch.setattr("kvledger.disk.folder.CLEAR_WAIT_S", 0.05)
+    monkeypatch.setattr("kvledger.disk.tier.CLEAR_WAIT_S", 0.05)
     with folder.copying():
         result = kvledger("clear", "team@ns", "--yes", "--disk-dir", folder.root)
     assert (result.exit_code, "has held this lock" in result.output, len(keys_in(folder))) == (1, True, 6)
@@ -295,7 +295,7 @@ class TestReadOnly:
     @pytest.mark.parametrize("flags", [[], ["--force"]])
     @pytest.mark.parametrize("has_namespace", [False, True])
     def test_clear_takes_the_rest_and_fails_only_if_files_stay(self, folder, view, tmp_path, flags, has_namespace):
-        other = Folder(shutil.copytree(folder.root, tmp_path / "other"))
+        other = DiskTier(shutil.copytree(folder.root, tmp_path / "other"))
         if not has_namespace:
             folder.clear(OURS.prefix())
         result = kvledger("clear", "team@ns", "--yes", *flags, "--disk-dir", view, "--disk-dir", other.root)

@@ -11,7 +11,7 @@ import pytest
 
 from kvledger.cli import doctor, gauges
 from kvledger.cli.verify.store import Store
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import list_keys, show_local_store
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
@@ -70,7 +70,7 @@ def test_keys_and_clear_need_no_secret_and_use_the_name_of_the_start_line(
 ):
     caplog.set_level(logging.INFO, "kvledger")
     settings = {"secret_file": secret_file(tmp_path, 1), "compression": compression, "cache_prefix": "team"}
-    folder = Folder(tmp_path / "disk")
+    folder = DiskTier(tmp_path / "disk")
     with live_engine(local, around=on_embedded(tmp_path / "store"), **settings) as engine:
         engine.serve("a", PROMPT)
         stored = list_keys(local.metrics_port)

@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from harness.faults import Fault
-from kvledger import background
 from kvledger.protocol import Kind
+from kvledger.runtime import background
 from tests.support.limits import HANG_S
 from tests.support.ranks import hold
 

@@ -9,8 +9,8 @@ import pytest
 from harness.cluster import running_master
 from kvledger.cli import stored
 from kvledger.disk.candidates import Candidate
-from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import parse_key
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import read_space
@@ -76,7 +76,7 @@ class Fleet:
     """Each request goes to the next engine, whose own cache is empty."""
 
     def __init__(self, engines, root: Path):
-        self.engines, self.folder, self._next = engines, Folder(root), itertools.cycle(engines)
+        self.engines, self.folder, self._next = engines, DiskTier(root), itertools.cycle(engines)
 
     def ask(self, prompt, *, answer=1, options=None, forget=True):
         """Returns the tokens that came from the store."""
@@ -209,7 +209,7 @@ def test_a_position_beyond_the_prompt_does_no_harm(fleet):
 def test_windows_of_neighbouring_turns_keep_the_blocks_that_they_share(fleet, crowd):
     chat = fleet(**WINDOW)
     # A turn also renews the files that it has used, which could hide a wrong mark.
-    with mock.patch.object(Folder, "supersede", autospec=True, side_effect=Folder.supersede) as supersede:
+    with mock.patch.object(DiskTier, "supersede", autospec=True, side_effect=DiskTier.supersede) as supersede:
         chat.chat([4, 5, 6, 7, 8])
     assert chat._states(call.args[1] for call in supersede.call_args_list) == [2, 3, 4]
     assert (chat.first_to_go(), chat.files()) == ([2, 3, 4], [2, 3, 4, 5, 6, 7, 8])
@@ -317,7 +317,7 @@ def test_the_folder_knows_the_turns_when_the_memory_has_lost_them(fleet, owner):
 def test_a_full_folder_keeps_an_idle_chat_beside_a_long_one(fleet, owner):
     """Both chats' blocks and newest states fit, but not all states. The idle chat's files are the oldest."""
     chat = fleet(**RECURRENT)
-    Folder(chat.folder.root, OWN_BYTES + 25 * cost(1)).open()  # the setting allows no such small limit
+    DiskTier(chat.folder.root, OWN_BYTES + 25 * cost(1)).open()  # the setting allows no such small limit
     chat.ask(prompt(2, 500))
     chat.chat(range(1, 15), answer=2)
     owner.remove_by_prefix("kvl", force=True)

@@ -11,7 +11,7 @@ import pytest
 
 from harness.cluster import running_cluster
 from harness.faults import Fault
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from tests.support import live
@@ -75,7 +75,7 @@ class RemoteWithDisk(Remote):
     def hits_in_store(self):
         prompts = self.new_prompts()
         save(self.engine, prompts)
-        Folder(self.path / "disk").clear("")
+        DiskTier(self.path / "disk").clear("")
         return hits(self.engine, prompts)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
@@ -39,14 +39,14 @@ def serve(engine, prompt, name=None):
 @contextlib.contextmanager
 def hanging(monkeypatch, method):
     """Every call of this method of a folder waits until the block ends."""
-    reached, over, real = threading.Event(), threading.Event(), getattr(Folder, method)
+    reached, over, real = threading.Event(), threading.Event(), getattr(DiskTier, method)
 
     def waits(*arguments, **named):
         reached.set()
         over.wait(HANG_S)
         return real(*arguments, **named)
 
-    monkeypatch.setattr(Folder, method, waits)
+    monkeypatch.setattr(DiskTier, method, waits)
     try:
         yield reached
     finally:
@@ -157,10 +157,10 @@ class TestUse:
         third.assert_right()
 
     def test_a_turn_marks_only_its_new_files_until_the_earlier_marks_have_aged(self, with_folder, folder, monkeypatch):
-        engine, touched, touch = with_folder(**LONG, disk_size="16MiB"), [], Folder.touch
+        engine, touched, touch = with_folder(**LONG, disk_size="16MiB"), [], DiskTier.touch
         chat = random.Random(0).choices(range(100, 400), k=401)
         serve(engine, chat[:361])
-        monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
+        monkeypatch.setattr(DiskTier, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
         serve(engine, chat)
         assert len(set(touched)) == 10, "the turn's new blocks"
         folder.write("kvl2@other@r0@g0@00", memoryview(bytes(1 << 20)), 1 << 20)
@@ -256,9 +256,9 @@ class TestBadDisk:
 
 def test_files_are_not_touched_until_a_loaded_request_has_had_time_for_its_first_token(with_folder, monkeypatch):
     serve(with_folder(), PROMPT)
-    engine, touched, touch = with_folder(), [], Folder.touch
+    engine, touched, touch = with_folder(), [], DiskTier.touch
     keepers = [rank.connector.rank_side.keepers[0] for rank in engine.ranks]
-    monkeypatch.setattr(Folder, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
+    monkeypatch.setattr(DiskTier, "touch", lambda self, key, *at: touched.append(key) or touch(self, key, *at))
     monkeypatch.setattr("kvledger.worker.transfer.keeper.writes.LONGEST_PAUSE_S", 60.0)
     monkeypatch.setattr("kvledger.worker.side.AFTER_LOAD_S", 60.0)
     assert engine.serve("hit", PROMPT[: HIT + 1]) == HIT  # this request saves nothing

@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
-from kvledger.background import call_in_thread
 from kvledger.errors import StoreError
 from kvledger.mooncake import join, native, reconnecting
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
+from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
 from tests.support import live
 from tests.support.fleets import keys_in, random_prompt

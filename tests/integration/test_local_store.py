@@ -36,9 +36,9 @@ from kvledger.local_store.attachment import (
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.syscalls import pidfd_open
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
-from kvledger.syscalls import pidfd_open
 from tests.support.limits import HANG_S
 from tests.support.processes import environment, frozen, python
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from harness.cluster import running_cluster
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import StoreError
 from kvledger.observe import metrics
 from tests.support.commands import kvledger
@@ -125,12 +125,12 @@ def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster
 
     wait_until(fills_memory, RECOVERED_S, 0.2)
     for engine in engines:
-        wait_until(lambda engine=engine: uses_memory(engine, rng, Folder(tmp_path / "disk")), RECOVERED_S, 0.2)
+        wait_until(lambda engine=engine: uses_memory(engine, rng, DiskTier(tmp_path / "disk")), RECOVERED_S, 0.2)
         engine.assert_outputs()
 
 
 def test_a_clear_without_the_master_removes_the_files_and_says_that_it_has_failed(cluster, start, tmp_path):
-    engine, folder = start(), Folder(tmp_path / "disk")
+    engine, folder = start(), DiskTier(tmp_path / "disk")
     serve(engine, [list(range(100, 117))])
     namespace = engine.connector.snapshot()["namespace"]
     with frozen(cluster):

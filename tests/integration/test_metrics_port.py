@@ -10,11 +10,11 @@ import pytest
 from prometheus_client import REGISTRY
 
 from harness.serving import Served, free_port
-from kvledger.faults import Faults
 from kvledger.observe import metrics
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.stats import LedgerStats
 from kvledger.plugin import NAME
+from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import Shape, make_config
 from tests.integration.test_metrics import FrontEnd

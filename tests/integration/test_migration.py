@@ -8,12 +8,12 @@ from concurrent.futures import wait
 
 import pytest
 
-from kvledger.background import call_in_thread
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim, claim_in
+from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
@@ -66,7 +66,7 @@ finally:
 """
 KILLED_MIGRATION = """
 import os, pathlib, signal, sys
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.migration import migrate
 
 steps_left = int(sys.argv[2])
@@ -79,7 +79,7 @@ def kill_in_time(event, arguments):
             os.kill(os.getpid(), signal.SIGKILL)
 
 sys.addaudithook(kill_in_time)
-migrate(Folder(pathlib.Path(sys.argv[1])))
+migrate(DiskTier(pathlib.Path(sys.argv[1])))
 """
 
 
@@ -88,7 +88,7 @@ def bytes_of(keys):
 
 
 def objects_in(root):
-    folder = Folder(root)
+    folder = DiskTier(root)
     return {entry.key: file_of(folder, entry.key) for entry in folder.entries()}
 
 
@@ -118,7 +118,7 @@ def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_pa
         ensure_local_store(load_settings(values, {})).release()
         wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
     assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
-    assert os.stat(Folder(root).path(PLAIN[0])).st_mtime_ns == saved_at
+    assert os.stat(DiskTier(root).path(PLAIN[0])).st_mtime_ns == saved_at
     assert "has ended; objects converted: 12" in (tmp_path / "store" / "daemon.log").read_text()
 
 
@@ -143,7 +143,7 @@ def test_kills_before_each_rename_and_removal_lose_nothing(root):
     for steps in (1, 2, 2, 6, 4):
         assert python("-c", KILLED_MIGRATION, str(root), str(steps)).returncode == -signal.SIGKILL
     assert 0 < len(objects_in(root)) < 12
-    migrate(Folder(root))
+    migrate(DiskTier(root))
     assert objects_in(root) == bytes_of(PLAIN + PREFIXED)
     assert os.listdir(root) == ["kvledger-files-1"]
 
@@ -160,7 +160,7 @@ def test_damage_costs_only_its_objects_and_files_of_others_stay(root):
     (root / "kvledger-1").mkdir()
     for name in ("README.md", "1.bucket"):
         (root / "kvledger-1" / name).write_text("a clone")
-    migrate(Folder(root))
+    migrate(DiskTier(root))
     assert objects_in(root) == bytes_of(PLAIN[5:] + PREFIXED)
     assert set(os.listdir(root / "kvledger-0")) == {"notes.txt", tenant.name, f"{tenant.stem}.meta"}
     assert set(os.listdir(root / "kvledger-1")) == {"README.md", "1.bucket"}
@@ -168,14 +168,14 @@ def test_damage_costs_only_its_objects_and_files_of_others_stay(root):
 
 def test_a_folder_that_a_store_uses_is_not_touched(root):
     held = claim(root / "kvledger-0")
-    migrate(Folder(root))
+    migrate(DiskTier(root))
     held.release()
     assert (len(files_in(root)), objects_in(root)) == (13, {})
 
 
 def test_the_files_of_a_stopped_ssd_tier_are_not_converted(root):
     claim_in(root).release()
-    migrate(Folder(root))
+    migrate(DiskTier(root))
     assert (len(files_in(root)), objects_in(root)) == (13, {})
 
 
@@ -183,30 +183,30 @@ def test_a_small_folder_keeps_the_youngest_objects(root):
     for second, file in enumerate(files_in(root)):  # Mooncake has written several files within one tick of the clock
         os.utime(file, (second, second))
     youngest = [key for file in files_in(root) for key in PLAIN + PREFIXED if bucket_of(key, root) == file][-3:]
-    migrate(Folder(root, 1400 << 10))
+    migrate(DiskTier(root, 1400 << 10))
     assert set(youngest) <= set(objects_in(root))
     assert len(objects_in(root)) < 12
 
 
 def test_no_clear_begins_while_the_migration_writes_a_file(root, monkeypatch):
-    monkeypatch.setattr("kvledger.disk.folder.CLEAR_WAIT_S", 0.0)
-    write_all = Folder.write_all
+    monkeypatch.setattr("kvledger.disk.tier.CLEAR_WAIT_S", 0.0)
+    write_all = DiskTier.write_all
 
     def write_beside_a_clear(*arguments, **options):
-        with pytest.raises(TimeoutError), Folder(root).clearing():
+        with pytest.raises(TimeoutError), DiskTier(root).clearing():
             pass
         write_all(*arguments, **options)
 
-    monkeypatch.setattr(Folder, "write_all", write_beside_a_clear)
-    migrate(Folder(root))
+    monkeypatch.setattr(DiskTier, "write_all", write_beside_a_clear)
+    migrate(DiskTier(root))
     assert len(objects_in(root)) == 12
 
 
 def test_the_migration_waits_for_a_clear(root):
-    folder = Folder(root)
+    folder = DiskTier(root)
     folder.open()
     with folder.clearing():
-        migration = call_in_thread("migration", lambda: migrate(Folder(root)))
+        migration = call_in_thread("migration", lambda: migrate(DiskTier(root)))
         assert not wait([migration], 0.5).done
         assert objects_in(root) == {}
     migration.result(HANG_S)
@@ -218,5 +218,5 @@ def test_cleared_objects_do_not_come_back_from_old_files(root, tmp_path, flags):
     environment = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"), "KVLEDGER_DISK_DIR": str(root)}
     result = kvledger("clear", "a/b@ü@ns", "--yes", *flags, **environment)
     assert (result.exit_code, "6 files removed" in result.output) == (0, True), result.output
-    migrate(Folder(root))
+    migrate(DiskTier(root))
     assert objects_in(root) == bytes_of(PLAIN)

@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
-from kvledger.clock import real_time
 from kvledger.identity.names import group_names, piece_names
 from kvledger.keys import Heads, KeySpace, old_key
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.clock import real_time
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.lookup.service import LookupService

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from kvledger.clock import running_time
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
+from kvledger.runtime.clock import running_time
 from tests.support import clients
 from tests.support.cephfs import running_cephfs
 from tests.support.commands import kvledger
@@ -38,7 +38,7 @@ def stores(cephfs, store, tmp_path_factory):
 @pytest.fixture
 def folders(cephfs, request):
     """One folder, as each host sees it."""
-    return [Folder(mount / request.node.name) for mount in cephfs.mounts]
+    return [DiskTier(mount / request.node.name) for mount in cephfs.mounts]
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def limit(folder, pages):
     """Leave room for so many pages, for all engines. A block takes one page, and the setting allows no such small limit."""
     folder.open()
     size = folder.usage()[0] + pages * PAGE
-    Folder(folder.root, size).open()
+    DiskTier(folder.root, size).open()
     return size
 
 

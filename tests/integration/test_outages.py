@@ -16,7 +16,7 @@ from harness.cluster import Cluster, running_cluster
 from harness.faults import Fault
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.syscalls import trim_heap
+from kvledger.runtime.syscalls import trim_heap
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.relay import relay_to

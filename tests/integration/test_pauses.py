@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvledger.clock import real_time, running_time
+from kvledger.runtime.clock import real_time, running_time
 from tests.support.processes import python
 
 NO_FAULT = {"hits": True, "pauses": 1, "faults": {}, "breakers": {}}

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_overtaking import add
 from tests.support.fleets import faults_of, random_prompt
@@ -36,8 +36,10 @@ class Site:
             facts["max_prefetch_bytes"] = budget_blocks * writer.connector.scheduler_side._plan.stored_bytes
         self.engine = engines(**facts)
         self.reads = Counter()
-        read = Folder.read_each
-        monkeypatch.setattr(Folder, "read_each", lambda *arguments: self.reads.update(arguments[1]) or read(*arguments))
+        read = DiskTier.read_each
+        monkeypatch.setattr(
+            DiskTier, "read_each", lambda *arguments: self.reads.update(arguments[1]) or read(*arguments)
+        )
 
     @staticmethod
     def prompt(seed):

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from harness.faults import GATE_TIMEOUT_S, Fault, Gate
-from kvledger import background
 from kvledger.protocol import Kind, Result, StepPlan
+from kvledger.runtime import background
 from kvledger.worker.fence import Fence
 from kvledger.worker.side import StepResults
 from tests.support.limits import HANG_S

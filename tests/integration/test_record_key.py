@@ -8,10 +8,10 @@ import pytest
 
 from harness.faults import FaultyStore
 from kvledger.cli import stored
-from kvledger.faults import Faults
 from kvledger.keys import SEALED, KeySpace
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.meter import Meter
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.record.key import RecordKey
 from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings

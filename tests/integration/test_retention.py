@@ -13,10 +13,10 @@ from vllm.v1.request import Request, RequestStatus
 
 from harness.cluster import running_master
 from harness.faults import Fault
-from kvledger.faults import Faults
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.retention import renewer
 from kvledger.scheduler.retention.hints import INVALIDATE, RELEASE, RETAIN, read_hints
 from kvledger.scheduler.retention.soft_pins import SOFT_PIN_S

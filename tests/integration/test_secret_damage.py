@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from harness.cluster import running_cluster
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import mark
 from kvledger.secret import Secret
 from kvledger.worker.memory.sealing import SEAL_BYTES, seal, unseal
@@ -58,7 +58,7 @@ class Damage:
 class Scene:
     """An engine, and the place from which it loads."""
 
-    def __init__(self, engine, folder: Folder | None) -> None:
+    def __init__(self, engine, folder: DiskTier | None) -> None:
         self.engine, self.folder = engine, folder
         self.fault = "read_file wrong checksum" if folder else "get wrong checksum"
         serve_all(engine)
@@ -139,7 +139,7 @@ def scene(request, store, tmp_path_factory):
     with contextlib.ExitStack() as stack:
         if source == "tcp":
             store = stack.enter_context(running_cluster(own, 32 << 20))
-        folder = Folder(own / "disk") if source == "files" else None
+        folder = DiskTier(own / "disk") if source == "files" else None
         start = stack.enter_context(fleet(store, own, source))
         engine = start(FIRST, **SHAPE, **({"disk_dir": str(folder.root)} if folder else {}))
         made = Scene(engine, folder)

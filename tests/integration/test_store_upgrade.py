@@ -10,7 +10,7 @@ import pytest
 from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault, Gate
 from kvledger.cli import doctor, stored
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.host.installed import import_store
 from kvledger.settings.loading import load_settings
@@ -152,7 +152,7 @@ def test_a_prompt_may_change_between_memory_old_store_and_folder(start, old, tmp
     earlier.clients["rank0"].remove(lacks["old"])
     later.clients["rank0"].remove(lacks["memory"])
     for key in lacks["folder"]:
-        Folder(tmp_path).remove(key)
+        DiskTier(tmp_path).remove(key)
 
     engine = start(old=old, ranks=2, disk_dir=str(tmp_path))
     assert loaded(engine, prompt) == len(prompt) - 1

@@ -7,7 +7,7 @@ import pytest
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cli.verify.store import Store
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace, tenant_tag
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake import tenant_check
@@ -231,7 +231,7 @@ def test_keys_fails_until_clear_has_removed_the_objects_that_it_cannot_list(tena
 
 
 def test_keys_and_clear_of_a_tenant_leave_the_other_tenants_of_a_local_store_alone(start_store, tmp_path):
-    folder = Folder(tmp_path / "disk")
+    folder = DiskTier(tmp_path / "disk")
     with fleet(start_store(disk_dir=str(folder.root)), tmp_path, "") as start:
         engines = {name: start(tenant_id=name) for name in ("default", "a", "b")}
         for engine in engines.values():

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form
 from kvledger.protocol import Ledger, selection
 from kvledger.scheduler.lookup.rechecks import Rechecks
@@ -40,7 +40,7 @@ def counts(monkeypatch):
         monkeypatch.setattr(owner, method, call)
 
     count(Form, "keys", "keys", len)
-    count(Folder, "touch", "marks", lambda _: 1)
+    count(DiskTier, "touch", "marks", lambda _: 1)
     count(Ledger, "emit_store", "copies", lambda job: len(job.hashes) if job else 0)
     build = Rechecks.__init__
     monkeypatch.setattr(Rechecks, "__init__", lambda *given: build(*given[:5], 3600.0, *given[6:]))

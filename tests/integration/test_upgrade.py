@@ -8,8 +8,8 @@ from typing import Any
 import psutil
 import pytest
 
-from kvledger.disk.folder import Folder
 from kvledger.disk.limit import OWN_BYTES, cost
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import Heads, KeySpace
 from kvledger.local_store import attachment
 from kvledger.protocol import Kind, Result
@@ -239,8 +239,8 @@ def test_objects_hit_as_many_tokens_as_they_did_with_their_release(store, tmp_pa
 
 WRITER_OF_0_5 = """
 import pathlib, sys
-from kvledger.disk.folder import Folder
-(folder := Folder(pathlib.Path(sys.argv[1]))).open()
+from kvledger.disk.tier import DiskTier
+(folder := DiskTier(pathlib.Path(sys.argv[1]))).open()
 key = "kvl2@ns@r0@g0@{:04x}".format
 assert folder.read(key(98)) == bytes(200_000) and folder.touch(key(98))
 for number in range(100, 120):
@@ -250,7 +250,7 @@ assert folder.supersede(key(119))
 
 
 def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
-    (folder := Folder(tmp_path, 16 << 20)).open()
+    (folder := DiskTier(tmp_path, 16 << 20)).open()
     key = "kvl2@ns@r0@g0@{:04x}".format
 
     def write(numbers):
@@ -272,7 +272,7 @@ def test_0_5_and_today_share_a_full_folder(tmp_path, tmp_path_factory):
 @until(36)
 @pytest.mark.parametrize("commit", LATEST)
 def test_two_releases_hit_each_others_objects_and_files_in_a_full_folder(store, tmp_path, tmp_path_factory, commit):
-    folder = Folder(tmp_path / "disk", 16 << 20)
+    folder = DiskTier(tmp_path / "disk", 16 << 20)
     folder.open()
     for number in range(500):
         folder.write(f"kvl2@ballast@r0@g0@{number:04x}", memoryview(bytes(32_000)), 32_000)

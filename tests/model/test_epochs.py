@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from conformance.tla import graph, tlc
-from kvledger.faults import Faults
 from kvledger.identity.ranks import Content
 from kvledger.keys import fingerprint
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.epochs import Epochs
 
 RESETS = {"Reset", "RemoteReset", "Pause", "ResetRefused"}

@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 import pytest
 from _pytest.runner import runtestprotocol
 
-from kvledger.syscalls import pidfd_open
+from kvledger.runtime.syscalls import pidfd_open
 
 END_TIMEOUT_S = 60.0
 """How long an interrupted fork may take to end its stores and engines."""

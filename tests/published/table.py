@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from kvledger.sizing.models import MEASURED
+from kvledger.analysis.sizing.models import MEASURED
 from tests.published.catalog import CATALOG, DEPLOYMENTS, MODELS, RECIPES, Deployment, on_one_rank
 from tests.published.client import Trials, running_trials
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvledger.sizing.models import model_sizes
+from kvledger.analysis.sizing.models import model_sizes
 from tests.published.catalog import Deployment, config_of
 from tests.published.client import running_trials
 from tests.published.table import stored_bytes
@@ -49,7 +49,7 @@ CONFIGS = {
     },
     "Qwen3_5MoeForConditionalGeneration": {"dtype": "bfloat16"} | config_of("Qwen3.5 397B"),
 }
-"""The architectures that no recipe serves without a draft. `tests/unit/sizing/test_models.py` compares the others."""
+"""The architectures that no recipe serves without a draft. `tests/unit/analysis/sizing/test_models.py` compares the others."""
 
 
 @pytest.fixture(scope="module")

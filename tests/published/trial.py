@@ -18,7 +18,7 @@ from kvledger.cache.floats import plain_floats
 from kvledger.cache.plan import plan_groups
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cli.stored import sizes
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import is_note, parse_key
@@ -232,7 +232,7 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
         group = next(entry["group"] for entry in stored if entry["kind"] == "full")
         if disk_dir:
             engine.wait_for_files()
-            Folder(Path(disk_dir)).remove(keys[group][-1])
+            DiskTier(Path(disk_dir)).remove(keys[group][-1])
         objects.remove(keys[group][-1])
 
     answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)

@@ -6,7 +6,7 @@ from kvledger.tier import Tier
 from tests.schedules.store import HANG_S, Transfer, block_of
 
 
-class Folder(Tier):
+class DiskTier(Tier):
     name = "disk"
     setting = "disk_dir"
     place = "the simulated folder"

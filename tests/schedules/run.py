@@ -20,10 +20,10 @@ from unittest import mock
 import torch
 
 from harness.ranks import BareRank
-from kvledger.faults import Faults
 from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
 from kvledger.protocol import Job, Kind
+from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger.worker import parts as rank_parts
 from kvledger.worker.fence import Fence, FenceTimeoutError
@@ -34,7 +34,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.threads.staged import StagedThreads
-from tests.schedules.folder import Folder
+from tests.schedules.folder import DiskTier
 from tests.schedules.recorder import ROWS_PER_AREA, Recorder, Silent, around
 from tests.schedules.store import (
     BLOCKS,
@@ -193,7 +193,7 @@ class Run:
 
     def _add_folder(self, exits):
         """Only loads see the folder. `RankTransfers` has no files, so only the bytes of this run are checked."""
-        self.folder = Folder(self)
+        self.folder = DiskTier(self)
         self.recorder.stop()
         exits.enter_context(mock.patch.object(rank_parts, "StagedThreads", partial(_threads_with, self.folder)))
 

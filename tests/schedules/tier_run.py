@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 from unittest import mock
 
-from kvledger.disk import folder as folder_module
-from kvledger.disk.folder import Folder
-from kvledger.faults import Faults
-from kvledger.health import Health
+from kvledger.disk import tier as folder_module
+from kvledger.disk.tier import DiskTier
 from kvledger.protocol import Kind
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.worker.memory.copy_loop import compiled_loop
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import NoSlotError
@@ -39,7 +39,7 @@ worker.transfer.keeper.errands worker.transfer.keeper.prefetcher worker.transfer
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
 TIMES = {
-    "disk.folder.CLEAR_WAIT_S": 1.5,
+    "disk.tier.CLEAR_WAIT_S": 1.5,
     "disk.locks._FIRST_PAUSE_S": 0.1,
     "disk.locks._LONGEST_PAUSE_S": 0.1,
     "mooncake.reconnecting.JOIN_AGAIN_S": 0.2,
@@ -132,8 +132,8 @@ class TierRun:
         for name in ("read_file", "fill_file"):
             yield mock.patch.object(folder_module, name, partial(self._move_file, getattr(folder_module, name)))
         yield mock.patch.object(os, "rename", partial(self._disk_call, os.rename))
-        yield around(Folder, "clear", self._disk_call)
-        yield around(Folder, "remove", self._disk_call)
+        yield around(DiskTier, "clear", self._disk_call)
+        yield around(DiskTier, "remove", self._disk_call)
         yield around(StagingArea, "_take", self._take)
         yield around(Faults, "record", self._fault)
         yield around(Faults, "raised", self._raised)

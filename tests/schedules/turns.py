@@ -150,7 +150,7 @@ class Turns:
                 task.real.join(REAL_WAIT_S)
 
     def modules(self) -> dict[str, object]:
-        """What takes the place of the modules `threading`, `time` and `select`, and of the names of `kvledger.clock`."""
+        """What takes the place of the modules `threading`, `time` and `select`, and of the names of `kvledger.runtime.clock`."""
         lock = partial(Lock, self)
         return {
             "threading": SimpleNamespace(

@@ -7,8 +7,8 @@ import contextlib
 import threading
 from collections import defaultdict
 
-from kvledger.faults import Faults
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.faults import Faults
 
 _IDLE = {}
 """By the master's address, and then by the settings that a client was made with."""

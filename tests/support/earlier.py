@@ -13,6 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bench.commits import add_todays_names
 from tests.support.programs import missing
 
 RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd", "e2db1c6", "707c5a6", "44b12d83", "1175ceb7")
@@ -43,6 +44,7 @@ def unpack(commit, folder):
     if archive.returncode:
         missing(f"this checkout does not have commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
+    add_todays_names(Path(folder))
     # Both releases must simulate the same model. Up to 0.7.0, its KV could be NaN, which today's saves refuse.
     oracle = Path(folder, "conformance/kvledger_conformance/engine/oracle.py")
     source = oracle.read_text(encoding="utf-8")

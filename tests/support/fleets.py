@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import LocalStore
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.secret_files import write_secrets
@@ -95,5 +95,5 @@ def random_prompt(seed: int) -> list[int]:
     return random.Random(seed).choices(range(100, 400), k=len(PROMPT))
 
 
-def keys_in(folder: Folder) -> set[str]:
+def keys_in(folder: DiskTier) -> set[str]:
     return {entry.key for entry in folder.entries()}

@@ -11,7 +11,7 @@ from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.record import prefills
 from kvledger.scheduler.record.requests import RequestRecord

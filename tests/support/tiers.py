@@ -77,7 +77,7 @@ class Tiers:
             "disk.distance.Distance.in_flight": lambda *_: 1,
             # A search of all 256 subfolders would take most of a test's time.
             "disk.layout.SUBFOLDERS": 2,
-            "disk.folder.SUBFOLDERS": 2,
+            "disk.tier.SUBFOLDERS": 2,
             "worker.memory.staging.memory_available": lambda: 1 << 30,
         }
         for name, stand_in in stand_ins.items():

@@ -83,7 +83,7 @@ LONG = {"chart": "tools/test_chart.py", "tours": "refinement/test_tours.py", "se
 @pytest.mark.parametrize(
     ("file", "concerned"),
     [
-        ("impl/kvledger/sizing/cache.py", {"unit", "integration"}),
+        ("impl/kvledger/analysis/sizing/cache.py", {"unit", "integration"}),
         ("impl/kvledger/protocol/rank.py", {"unit", "integration", "tours"}),
         ("spec/MC.cfg", {"tours"}),
         ("deploy/compose.yaml", {"tools", "chart"}),
@@ -103,7 +103,7 @@ def flat(lanes):
 
 def test_a_change_of_the_model_adds_the_models():
     assert stages.ALL_MODELS.name in flat(stages.changed("HEAD", ["spec/MC.cfg"]))
-    assert stages.ALL_MODELS.name not in flat(stages.changed("HEAD", ["impl/kvledger/health.py"]))
+    assert stages.ALL_MODELS.name not in flat(stages.changed("HEAD", ["impl/kvledger/runtime/health.py"]))
 
 
 def test_what_the_table_of_checks_names_exists():

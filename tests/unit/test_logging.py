@@ -10,7 +10,7 @@ from tests.support.limits import HANG_S
 
 PROGRAM = """
 import json, logging.config, sys
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.plugin import share_vllm_logging
 
 logging.getLogger("kvledger.connector")

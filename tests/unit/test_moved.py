@@ -51,7 +51,7 @@ def test_the_old_and_the_new_name_give_the_same_object():
     from kvledger.worker import lanes
 
     assert lanes is background
-    assert background.__spec__.name == "kvledger.background"
+    assert background.__spec__.name == "kvledger.runtime.background"
     assert Lane is background.WorkerThread
     assert not hasattr(background, "Unknown")
 

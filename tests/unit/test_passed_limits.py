@@ -8,17 +8,18 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
-from kvledger import health as health_module
-from kvledger.background import LateError, call_within
 from kvledger.cli import disk_check
-from kvledger.disk.folder import Folder
-from kvledger.faults import Faults
-from kvledger.health import Health
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.mooncake import join, selftest
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import ReconnectingClient
 from kvledger.observe.meter import Meter
+from kvledger.runtime import health as health_module
+from kvledger.runtime.background import LateError, call_within
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.times import LONGEST_BREAK_S, WATCH_EVERY_S
 from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
@@ -26,7 +27,6 @@ from kvledger.settings.loading import load_settings
 from kvledger.tiers import old_store
 from kvledger.tiers import watched as watched_module
 from kvledger.tiers.kinds import tiers_of
-from kvledger.times import LONGEST_BREAK_S, WATCH_EVERY_S
 from tests.support.limits import HANG_S
 from tests.support.watched import for_lookups
 
@@ -88,7 +88,7 @@ def test_the_store_pauses_as_its_settings_say_and_never_longer_than_the_longest_
 
 
 def test_a_folder_rests_equally_long_after_each_failed_write(now, tmp_path):
-    tier = for_lookups(Folder(tmp_path), Faults("rank 0"))
+    tier = for_lookups(DiskTier(tmp_path), Faults("rank 0"))
     for _ in range(3):
         tier.keep_up(mock.Mock(side_effect=OSError))
         now[0] += watched_module.WRITE_REST_S - 0.25
@@ -100,7 +100,7 @@ def test_a_folder_rests_equally_long_after_each_failed_write(now, tmp_path):
 def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(now, tmp_path, monkeypatch):
     late = mock.Mock(side_effect=LateError(mock.Mock(add_done_callback=lambda done: done(late.side_effect.answer)), 0))
     monkeypatch.setattr(health_module, "call_within", late)
-    questions = for_lookups(Folder(tmp_path), Faults("lookups"), 24.0)
+    questions = for_lookups(DiskTier(tmp_path), Faults("lookups"), 24.0)
     asked_at = []
     for now[0] in range(70):
         questions.search(mock.Mock(), mock.Mock())
@@ -109,7 +109,7 @@ def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(now, tmp_path,
 
 
 def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(now, tmp_path):
-    questions = for_lookups(Folder(tmp_path), faults := Faults("lookups"), 24.0)
+    questions = for_lookups(DiskTier(tmp_path), faults := Faults("lookups"), 24.0)
     find = mock.Mock(side_effect=[OSError, None, None, None])
     questions.search(find, mock.Mock())
     questions.health.failed("disk lookup")
@@ -120,7 +120,7 @@ def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause
 
 
 def test_a_tier_gets_the_silence_of_the_settings(tmp_path):
-    tier = watched_module.WatchedTier(Folder(tmp_path), settings(silence_timeout_s=7), Faults("rank 0"), mock.Mock())
+    tier = watched_module.WatchedTier(DiskTier(tmp_path), settings(silence_timeout_s=7), Faults("rank 0"), mock.Mock())
     assert tier.silence.timeout_s == 7
 
 
@@ -167,7 +167,7 @@ def test_a_self_test_waits_as_long_as_its_caller_says(limits):
 
 
 def test_the_start_waits_only_briefly_for_the_folder(limits, tmp_path):
-    for_lookups(Folder(tmp_path), Faults("lookups"), 3.0).start()
+    for_lookups(DiskTier(tmp_path), Faults("lookups"), 3.0).start()
     assert limits == [3.0]
 
 

@@ -7,7 +7,7 @@ from unittest import mock
 
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger_conformance import stream
 

@@ -21,8 +21,8 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.store_size import capacities
+from kvledger.runtime.times import LEASE_S
 from kvledger.settings.config import Settings
-from kvledger.times import LEASE_S
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,13 +7,13 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.background import LateError, call_within
-from kvledger.clock import real_time
 from kvledger.disk.distance import round_trip_s
-from kvledger.disk.folder import Folder, fill_file, read_file
 from kvledger.disk.layout import SUBFOLDERS, TOP
 from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.disk.space import FULL, Space
+from kvledger.disk.tier import DiskTier, fill_file, read_file
+from kvledger.runtime.background import LateError, call_within
+from kvledger.runtime.clock import real_time
 
 TIMEOUT_S = 10.0
 MEASURED_BYTES = 8 << 20
@@ -57,9 +57,9 @@ def _look(root: Path, size: int) -> State:
     try:
         space = Space.of(nearest)
         if nearest == root / TOP:
-            used, size = Folder(root).usage()
+            used, size = DiskTier(root).usage()
         size = size or space.default_limit()
-        if Folder(root).is_read_only():
+        if DiskTier(root).is_read_only():
             return State(str(root), size, used, is_read_only=True)
         if space.room + max(0, used - OWN_BYTES) < 0:  # the folder's old files make room for new files
             problem = "its file system is full; free some space there, or name another disk_dir"

@@ -13,13 +13,13 @@ from typing import Annotated
 import typer
 
 from kvledger.cli.common import fail, told
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import check_master
 from kvledger.mooncake.master_http import read_page
 from kvledger.observe.export.address import port_beside
 from kvledger.observe.metrics import LANE_UP, PREFIX
-from kvledger.times import STATUS_STALE_S
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.times import STATUS_STALE_S
 
 HOST = "127.0.0.1"
 TIMEOUT_S = 5.0

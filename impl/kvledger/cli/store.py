@@ -13,12 +13,10 @@ from typing import Annotated
 
 import typer
 
-from kvledger.background import call_within
 from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import read_config, storage_node_settings
 from kvledger.cli.probe import write_status
-from kvledger.clock import real_time
 from kvledger.disk.layout import TOP
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners, restart
@@ -35,6 +33,8 @@ from kvledger.local_store.socket_server import ENDS
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
+from kvledger.runtime.background import call_within
+from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 

@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key, tag_in
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.clock import running_time
 from kvledger.settings.config import Settings
 
 CLEAR_PAUSE_S = 1.0

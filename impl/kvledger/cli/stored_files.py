@@ -8,10 +8,10 @@ from functools import partial
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
-from kvledger.disk.folder import Folder
 from kvledger.disk.layout import TOP
 from kvledger.disk.place import folder_path
 from kvledger.disk.tenants import as_seen_by
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.local_store import known_folders, migration, restart
@@ -103,7 +103,7 @@ class Files:
     ) -> None:
         self._tenant_id = tenant_id
         self._tags = tenant_tag(tenant_id), ""
-        self.folders = [as_seen_by(tenant_id, Folder(root)) for root in roots]
+        self.folders = [as_seen_by(tenant_id, DiskTier(root)) for root in roots]
         self.tiers = [*self.folders, *others]
         for folder in self.folders:  # `open` would make the folder
             folder.is_writable = not folder.is_read_only()
@@ -162,10 +162,10 @@ class Files:
         removed = 0
         for tier in self.writable:
             with _told(tier):
-                if isinstance(tier, Folder):
+                if isinstance(tier, DiskTier):
                     removed += migration.remove_old_objects(tier.root, prefixes, self._tenant_id)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
-                if isinstance(tier, Folder):
+                if isinstance(tier, DiskTier):
                     tier.unlist_absent_files()
         return removed
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvledger.analysis.sizing.trace import Progress
 from kvledger.cli.common import error_console, fail
-from kvledger.clock import real_time
-from kvledger.sizing.trace import Progress
+from kvledger.runtime.clock import real_time
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

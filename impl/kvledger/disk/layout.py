@@ -6,7 +6,7 @@
         prefixes/     the text of each `cache_prefix`, under its digest
         earlier       which tenantless files are of earlier releases (`earlier.py`)
         usage         the limit and the counters (`usage.py`)
-        *.lock        see `Folder.clearing`
+        *.lock        see `DiskTier.clearing`
 
 A file's name is its key. Users' text must never become a path, so a digest stands in the place of `cache_prefix`.
 """

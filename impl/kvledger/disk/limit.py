@@ -17,7 +17,6 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from kvledger.ageing import in_the_past
-from kvledger.clock import real_time
 from kvledger.disk import layout
 from kvledger.disk.access import Access
 from kvledger.disk.candidates import Candidate, Candidates
@@ -26,6 +25,7 @@ from kvledger.disk.layout import SUBFOLDERS
 from kvledger.disk.locks import locked
 from kvledger.disk.space import Space
 from kvledger.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
+from kvledger.runtime.clock import real_time
 from kvledger.tier import Figures
 
 __all__ = ["OWN_BYTES", "PAGE", "Limit", "cost"]

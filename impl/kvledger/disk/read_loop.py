@@ -1,7 +1,7 @@
 """Reads many files in one call, without Python's interpreter lock. In Python, each file would take that lock four times.
 
 The loop knows only the usual case: the file exists, can be read past the page cache, and ends within a page of its row.
-It stops at any other file, and `Folder.read_into` then finds the cause.
+It stops at any other file, and `DiskTier.read_into` then finds the cause.
 """
 
 import ctypes
@@ -9,8 +9,8 @@ import functools
 import os
 from collections.abc import Sequence
 
-from kvledger.compiled import Compiled
 from kvledger.disk.limit import PAGE
+from kvledger.runtime.compiled import Compiled
 
 _FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECT | os.O_CLOEXEC
 # `worker/memory/copy_loop.py` explains how to read this language.

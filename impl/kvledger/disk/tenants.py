@@ -9,18 +9,18 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from kvledger.disk import earlier, layout
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import DEFAULT_TENANT, is_tenantless
 from kvledger.tier import Answer, Entry, Rows
 
 
-def as_seen_by(tenant_id: str, folder: Folder) -> Folder:
+def as_seen_by(tenant_id: str, folder: DiskTier) -> DiskTier:
     if tenant_id == DEFAULT_TENANT:
         return folder
-    return TenantFolder(folder.root, folder.given_size, default_size=folder.default_size)
+    return TenantDiskTier(folder.root, folder.given_size, default_size=folder.default_size)
 
 
-class TenantFolder(Folder):
+class TenantDiskTier(DiskTier):
     """A read looks at the list after the file, because the default tenant writes the list before its first file."""
 
     def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:

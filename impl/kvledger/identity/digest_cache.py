@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from kvledger.clock import running_time
+from kvledger.runtime.clock import running_time
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.vllm_glue.front_end import watch_media
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ import secrets
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple, TypeVar
 
-from kvledger.clock import real_time
 from kvledger.identity.rank_calls import is_empty_method, wakes_weights
 from kvledger.identity.rank_weights import AdapterDigests, Reading, read_adapters, read_weights
 from kvledger.keys import fingerprint
+from kvledger.runtime.clock import real_time
 from kvledger.vllm_glue.engine import Engine
 
 logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ and a request with such a salt has no names in the store.
 import hashlib
 from typing import TYPE_CHECKING, Any
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.vllm_glue.writes import hash_again, send_to_ranks
 
 if TYPE_CHECKING:

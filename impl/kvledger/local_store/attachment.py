@@ -24,7 +24,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
-from kvledger.clock import running_time, wait_running
 from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, known_folders, restart
@@ -43,15 +42,16 @@ from kvledger.local_store.launch import launched_daemon, start_error
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable, shared_in_use
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
-from kvledger.settings.config import Settings
-from kvledger.settings.loading import load_settings
-from kvledger.times import (
+from kvledger.runtime.clock import running_time, wait_running
+from kvledger.runtime.times import (
     ANSWER_TIMEOUT_S,
     JOIN_TIMEOUT_S,
     SCAN_TIMEOUT_S,
     STOP_TIMEOUT_S,
     resize_answer_timeout_s,
 )
+from kvledger.settings.config import Settings
+from kvledger.settings.loading import load_settings
 
 logger = logging.getLogger(__name__)
 

@@ -28,8 +28,8 @@ from kvledger.local_store.process import bound_log, bounded, drop_inherited_limi
 from kvledger.local_store.socket_server import SocketServer, refuse_all, take_name
 from kvledger.local_store.store import Store
 from kvledger.mooncake.host.memory import check_segment
+from kvledger.runtime.times import SCAN_TIMEOUT_S
 from kvledger.settings.config import Settings
-from kvledger.times import SCAN_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from kvledger.clock import await_bytes, running_time
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
+from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.clock import await_bytes
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -23,11 +22,12 @@ from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.owners import NO_GPUS, UNCACHED_COPIES, check_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
 from kvledger.mooncake.ssd_folder import VARIABLE
-from kvledger.settings.config import Settings
-from kvledger.times import (
+from kvledger.runtime.clock import await_bytes
+from kvledger.runtime.times import (
     ANSWER_TIMEOUT_S,
     START_TIMEOUT_S,
 )
+from kvledger.settings.config import Settings
 
 logger = logging.getLogger("kvledger.local_store.attachment")  # logging configurations know this name
 

@@ -5,12 +5,12 @@ import signal
 import subprocess
 import time
 
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.host.installed import master_binary
-from kvledger.times import (
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.times import (
     MASTER_END_TIMEOUT_S,
     MASTER_START_TIMEOUT_S,
 )

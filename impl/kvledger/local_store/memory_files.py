@@ -10,7 +10,7 @@ import weakref
 from pathlib import Path
 from typing import NamedTuple
 
-from kvledger import syscalls
+from kvledger.runtime import syscalls
 
 HUGE_PAGE = 2 << 20
 _MADV_POPULATE_WRITE, _MADV_COLLAPSE, _MAP_FIXED = 23, 25, 0x10

@@ -19,11 +19,11 @@ from functools import partial
 
 import msgspec
 
-from kvledger.clock import wait_running
 from kvledger.local_store import memory_files
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.codes import Code
-from kvledger.times import PUTS_END_TIMEOUT_S
+from kvledger.runtime.clock import wait_running
+from kvledger.runtime.times import PUTS_END_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 

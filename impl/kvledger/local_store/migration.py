@@ -14,13 +14,13 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.clock import real_time, running_time
 from kvledger.disk import layout
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_files import Bucket, StoredObject, buckets_in
+from kvledger.runtime.clock import real_time, running_time
 
 logger = logging.getLogger(__name__)
 
@@ -29,7 +29,7 @@ CLEAR_PAUSE_S = 0.2
 LONGEST_CLEAR_S = 3600.0
 
 
-def migrate(folder: Folder) -> None:
+def migrate(folder: DiskTier) -> None:
     """Convert the old folders that no running store has locked. A failure is logged, and costs only hits."""
     try:
         with contextlib.ExitStack() as locks:
@@ -66,7 +66,7 @@ def _belongs_to(tenant_id: str, stored: StoredObject) -> bool:
 def remove_old_objects(root: Path, prefixes: tuple[str, ...], tenant_id: str = DEFAULT_TENANT) -> int:
     """Delete each bucket that has an object whose key begins with one of the prefixes. Returns the number of these objects.
 
-    The buckets of a running SSD tier stay. Call this within `Folder.clearing`, and before `Folder.clear`.
+    The buckets of a running SSD tier stay. Call this within `DiskTier.clearing`, and before `DiskTier.clear`.
     """
     removed = 0
     served = set(filter(ssd_folder.is_served, ssd_folder.folders_in(root)))
@@ -98,7 +98,7 @@ def _remove_if_empty(path: Path) -> None:
 
 
 class _Migration:
-    def __init__(self, folder: Folder) -> None:
+    def __init__(self, folder: DiskTier) -> None:
         self._folder = folder
         self._counts: Counter[str] = Counter({"objects converted": 0})
 

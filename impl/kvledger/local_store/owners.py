@@ -18,7 +18,6 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvledger.background import call_in_thread
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import memory_files
 from kvledger.mooncake.client import HEALTHY
@@ -27,8 +26,9 @@ from kvledger.mooncake.loopback import listening_ports
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.native_setup import HUGE_PAGES
 from kvledger.mooncake.ssd_folder import SsdFolder
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.times import CLOSE_S
 from kvledger.settings.config import Settings
-from kvledger.times import CLOSE_S
 
 logger = logging.getLogger(__name__)
 

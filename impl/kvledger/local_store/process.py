@@ -9,8 +9,8 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger import syscalls
 from kvledger.local_store.daemon_socket import make_private
+from kvledger.runtime import syscalls
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from kvledger.clock import await_bytes, wait_running
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.local_store import memory_files
 from kvledger.local_store.daemon_socket import LONGEST_LINE, MEMORY_REQUEST, Request, read_answer, read_line, to_line
@@ -26,7 +25,8 @@ from kvledger.local_store.memory_files import Mapping, Span
 from kvledger.local_store.memory_server import LONGEST_PUT, MOST_FILES, Put
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
-from kvledger.times import PUT_TIMEOUT_S
+from kvledger.runtime.clock import await_bytes, wait_running
+from kvledger.runtime.times import PUT_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 

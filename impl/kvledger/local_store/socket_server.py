@@ -14,10 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-from kvledger import syscalls
-from kvledger.clock import real_time
 from kvledger.errors import ConfigError, StoreError
-from kvledger.faults import Faults
 from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
     MEMORY_REQUEST,
@@ -31,7 +28,10 @@ from kvledger.local_store.daemon_socket import (
 )
 from kvledger.local_store.process import bounded
 from kvledger.local_store.store import Store
-from kvledger.times import (
+from kvledger.runtime import syscalls
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.times import (
     DAEMON_TICK_S,
     resize_timeout_s,
 )

@@ -7,9 +7,7 @@ from concurrent.futures import wait
 from dataclasses import replace
 from pathlib import Path
 
-from kvledger.background import call_in_thread
-from kvledger.clock import real_time
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -22,10 +20,12 @@ from kvledger.local_store.migration import migrate
 from kvledger.local_store.owners import Host, Owners, local_store_owners, standalone_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, unusable
-from kvledger.settings.config import Settings
-from kvledger.times import (
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.times import (
     FLUSH_S,
 )
+from kvledger.settings.config import Settings
 
 
 class Store:
@@ -139,7 +139,7 @@ class Store:
         """An engine uses this folder. Engines without a `disk_dir` get the folder only if it `is_shared`."""
         if name not in self._folders:
             self._folders.add(name)
-            folder = Folder(Path(name), default_size=size)
+            folder = DiskTier(Path(name), default_size=size)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
             threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
         # With an outdated limit, an engine of 0.6.0 that inherits the folder could shrink it.

@@ -4,8 +4,8 @@ import logging
 from collections import Counter
 from collections.abc import Iterable
 
-from kvledger.faults import Faults
 from kvledger.mooncake.codes import Code, describe
+from kvledger.runtime.faults import Faults
 
 
 def count_bad_answers(faults: Faults, operation: str, answers: Iterable[int]) -> None:

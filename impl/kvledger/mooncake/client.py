@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from types import MethodType
 from typing import Any, NamedTuple, Protocol, cast
 
-from kvledger.faults import Faults
 from kvledger.mooncake.codes import Code
+from kvledger.runtime.faults import Faults
 
 __all__ = ["StoreClient"]
 

@@ -6,10 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from kvledger.clock import running_time
 from kvledger.errors import KvledgerError, StoreError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.host.addresses import check_master, master_answers
@@ -19,9 +16,12 @@ from kvledger.mooncake.native_setup import naming_source
 from kvledger.mooncake.own_gpu import keep_on_this_gpu
 from kvledger.mooncake.reconnecting import NO_ENGINE, ReconnectingClient, Route
 from kvledger.mooncake.trial import try_set_up
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.times import LONGEST_BREAK_S, MASTER_SILENCE_SHARE, WATCH_EVERY_S
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
-from kvledger.times import LONGEST_BREAK_S, MASTER_SILENCE_SHARE, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ import json
 import os
 import time
 
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.master_http import read_page
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.times import ELECTION_S
 from kvledger.settings.config_values import endpoints
-from kvledger.times import ELECTION_S
 
 CLUSTER = "MC_STORE_CLUSTER_ID"
 _ANSWER_S = 2.0

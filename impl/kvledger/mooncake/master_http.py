@@ -6,9 +6,9 @@ import re
 import socket
 import threading
 
-from kvledger.clock import wait_running
 from kvledger.errors import StoreError
 from kvledger.mooncake.host.addresses import split_address
+from kvledger.runtime.clock import wait_running
 
 TIMEOUT_S = 10.0
 MAX_BYTES = 4 << 20

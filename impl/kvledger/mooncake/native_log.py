@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kvledger.syscalls import memfd_create
+from kvledger.runtime.syscalls import memfd_create
 
 logger = logging.getLogger(__name__)
 

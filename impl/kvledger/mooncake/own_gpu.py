@@ -12,9 +12,9 @@ import ctypes
 import logging
 import sys
 
-from kvledger.compiled import Compiled
 from kvledger.mooncake.host.installed import NON_CUDA, has_wheel
 from kvledger.mooncake.linked_calls import address_of, call_pointer
+from kvledger.runtime.compiled import Compiled
 
 logger = logging.getLogger(__name__)
 

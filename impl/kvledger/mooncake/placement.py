@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest as xxh3
 
-from kvledger.background import call_in_thread
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import read_page
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.clock import real_time
 
 logger = logging.getLogger(__name__)
 

@@ -10,17 +10,17 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from kvledger.background import LateError, call_within
-from kvledger.clock import real_time
 from kvledger.errors import KvledgerError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE, StoreClient
 from kvledger.mooncake.codes import describe, is_store_down
 from kvledger.mooncake.forwarding import ForwardingClient
-from kvledger.syscalls import trim_heap
-from kvledger.times import JOIN_AGAIN_S, JOIN_TIMEOUT_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
+from kvledger.runtime.background import LateError, call_within
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.syscalls import trim_heap
+from kvledger.runtime.times import JOIN_AGAIN_S, JOIN_TIMEOUT_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 
 logger = logging.getLogger(__name__)
 

@@ -11,13 +11,13 @@ import mmap
 import secrets
 import time
 
-from kvledger.background import LateError, call_within
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.keys import TEST_GROUP, KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_missing, is_no_space
-from kvledger.times import DEAD_OWNER_S, SELF_TEST_TIMEOUT_S
+from kvledger.runtime.background import LateError, call_within
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.times import DEAD_OWNER_S, SELF_TEST_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
 

@@ -18,11 +18,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
 from kvledger.mooncake.ssd_files import FILE_NAME
-from kvledger.times import FORGOTTEN_S
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.times import FORGOTTEN_S
 
 logger = logging.getLogger(__name__)
 

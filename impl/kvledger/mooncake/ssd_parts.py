@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, is_indeterminate, is_store_down
+from kvledger.runtime.clock import running_time
 
 REFUSED = frozenset({Code.INVALID_PARAMS, Code.NO_AVAILABLE_HANDLE})
 """What the tier answers to a range, for a client with and without a buffer of Mooncake."""

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from kvledger.clock import running_time
 from kvledger.mooncake.codes import BAD_FILE, Code
+from kvledger.runtime.clock import running_time
 
 FULL_BUFFER_S, FULL_BUFFER_PAUSE_S = 2.0, 0.02
 """How long a get waits for room for one object in the buffer of an owner's SSD tier, and how often it asks."""

@@ -6,12 +6,12 @@ import pickle
 import subprocess
 import sys
 
-from kvledger.background import call_within
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.background import call_within
+from kvledger.runtime.times import TRIAL_TIMEOUT_S
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE
-from kvledger.times import TRIAL_TIMEOUT_S
 
 
 def try_set_up(settings: Settings) -> None:

@@ -8,8 +8,8 @@ import math
 import threading
 from collections.abc import Callable, Mapping
 
-from kvledger.clock import real_time
 from kvledger.observe.metrics import INFO, METRICS, SEPARATOR, STATE, Metric, Type
+from kvledger.runtime.clock import real_time
 
 INTERVAL_S = 1.0
 """Shortest time between two answers of a side that is busy; well below the interval in which Prometheus asks."""

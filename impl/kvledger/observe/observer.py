@@ -5,12 +5,12 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
-from kvledger.faults import Faults
 from kvledger.observe import metrics, readings
 from kvledger.observe.meter import UNKNOWN, Figures, Meter
 from kvledger.observe.savings import Savings, TokenTime
 from kvledger.observe.trace import TraceRecorder, short
 from kvledger.protocol import Abandoned, Copied, Emission, Job, Kind, Ledger, Released, Report, Settled
+from kvledger.runtime.faults import Faults
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager

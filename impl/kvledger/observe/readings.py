@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from kvledger.faults import Faults
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Job, Kind, LedgerSnapshot, Life
+from kvledger.runtime.faults import Faults
 
 KINDS = [kind.value for kind in Kind]
 OPEN_LIVES = (Life.QUEUED, Life.RUNNING, Life.COPIED, Life.QUARANTINED)

@@ -10,7 +10,7 @@ from kvledger.observe.meter import has_ended, merge, type_of
 from kvledger.observe.metrics import METRICS, SECONDS, SEPARATOR, Metric, Type
 from kvledger.observe.shared_folder import GAUGE_MODE, remove_gauges_of_ended_processes, shared_folder
 from kvledger.observe.under_ray import LastingGauges
-from kvledger.times import STORE_READING_FRESH_S
+from kvledger.runtime.times import STORE_READING_FRESH_S
 
 TOLD: dict[str, tuple[Metric, str | tuple[str, ...], int]] = {
     "hit_tokens": (metrics.LOOKUP_TOKENS, "hit", 1),

@@ -11,18 +11,18 @@ from functools import partial
 from urllib.parse import quote
 
 from kvledger.ageing import WriteHistory
-from kvledger.background import call_in_thread
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
 from kvledger.keys import DEFAULT_TENANT
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.master_metrics import Space, http_address, read_space
 from kvledger.observe import metrics
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.times import STORE_READ_EVERY_S
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.settings.place import is_loopback
 from kvledger.tier import Figures
-from kvledger.times import STORE_READ_EVERY_S
 
 logger = logging.getLogger(__name__)
 

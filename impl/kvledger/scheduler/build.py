@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.errors import StoreError
-from kvledger.health import Health
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake import tenant_check
@@ -20,6 +19,7 @@ from kvledger.observe.store_size import capacities, say_store_size
 from kvledger.observe.store_watch import TierUsage, has_metrics, space_of
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
+from kvledger.runtime.health import Health
 from kvledger.scheduler._legacy import build_subclass
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSide

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
-from kvledger.faults import Faults
 from kvledger.protocol import Job
 from kvledger.protocol.grades import UNCONFIRMED, UNKNOWN_WEIGHTS
 from kvledger.protocol.marks import Cause, Mark, Marks, Verdicts, Writer
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.blocks import Blocks
 
 if TYPE_CHECKING:

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import Media
 from kvledger.identity.names import BlockNames
@@ -13,6 +12,7 @@ from kvledger.observe.meter import Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.no_local_cache import NumberedMedia

@@ -16,10 +16,10 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvledger.faults import Faults
 from kvledger.identity.ranks import Content, Ranks
 from kvledger.keys import fingerprint
 from kvledger.protocol import Ledger
+from kvledger.runtime.faults import Faults
 from kvledger.vllm_glue.engine import UNTOLD
 
 logger = logging.getLogger(__name__)

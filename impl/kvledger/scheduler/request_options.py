@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

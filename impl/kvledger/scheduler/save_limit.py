@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from kvledger.local_store.master import EVICTION_RATIO, WATERMARK
 from kvledger.mooncake.master_metrics import Space
 from kvledger.observe import metrics
+from kvledger.runtime.work_queue import WorkQueue
 from kvledger.scheduler.context import Context
-from kvledger.work_queue import WorkQueue
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

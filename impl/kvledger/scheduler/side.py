@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
-from kvledger.clock import real_time
 from kvledger.identity.rank_calls import may_discard_kv, name_of
 from kvledger.keys import KeySpace
 from kvledger.observe import state as cache_state
@@ -35,6 +34,7 @@ from kvledger.protocol import (
     StepPlan,
 )
 from kvledger.protocol.views import SideView
+from kvledger.runtime.clock import real_time
 from kvledger.scheduler._legacy import ENGINE_OF_SUBCLASS, OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context

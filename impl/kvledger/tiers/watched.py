@@ -6,18 +6,18 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
-from kvledger.background import LateError, call_in_thread, call_within
-from kvledger.clock import running_time
 from kvledger.errors import KvledgerError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.mooncake.answers import answer_name
 from kvledger.observe import metrics, state
 from kvledger.observe.meter import Meter
+from kvledger.runtime.background import LateError, call_in_thread, call_within
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.silence import Silence
+from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.settings.config import Settings
-from kvledger.silence import Silence
 from kvledger.tier import Answer, Rows, Stored, Tier
-from kvledger.times import ANSWER_SHARE
 
 WRITE_REST_S = 5.0
 """After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""

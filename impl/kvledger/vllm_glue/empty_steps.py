@@ -7,7 +7,7 @@ from functools import partial
 from time import sleep
 from typing import Any
 
-from kvledger.clock import running_time
+from kvledger.runtime.clock import running_time
 from kvledger.vllm_glue.patches import Events, without_owner
 
 RESET_WAIT_S = 2.0

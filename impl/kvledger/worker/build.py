@@ -14,7 +14,6 @@ from kvledger.cache.floats import Floats
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layers import stored_layers
 from kvledger.cache.ranks import rank_number
-from kvledger.clock import running_time
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, connect_to_host
@@ -26,6 +25,7 @@ from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, st
 from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
+from kvledger.runtime.clock import running_time
 from kvledger.settings.config import Settings
 from kvledger.settings.transfer_config import expandable_variable
 from kvledger.tiers.kinds import tiers_of

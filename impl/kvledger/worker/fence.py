@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
-from kvledger.clock import running_time
 from kvledger.protocol import Job, Kind, StepPlan
+from kvledger.runtime.clock import running_time
 
 __all__ = ["Fence"]
 

@@ -9,18 +9,18 @@ import torch
 
 from kvledger.cache.floats import Floats
 from kvledger.errors import ConfigError
-from kvledger.health import Health
 from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.placement import Placement
 from kvledger.observe.meter import Meter
 from kvledger.protocol import RankLedger
+from kvledger.runtime.health import Health
+from kvledger.runtime.silence import Silence
+from kvledger.runtime.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.settings.config import Settings
-from kvledger.silence import Silence
 from kvledger.tier import Tier
 from kvledger.tiers.watched import WatchedTier
-from kvledger.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.memory.budget import beside_gpu

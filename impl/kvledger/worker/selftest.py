@@ -13,14 +13,14 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-from kvledger.background import LateError, call_within
-from kvledger.clock import running_time
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code, describe, is_final, is_missing, is_no_space
 from kvledger.mooncake.selftest import MARK, UNREACHABLE, remedy_for
 from kvledger.protocol import Result
+from kvledger.runtime.background import LateError, call_within
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
 from kvledger.settings.config import Settings
-from kvledger.times import BLOCK_TEST_TIMEOUT_S, DEAD_OWNER_S
 from kvledger.worker.fence import record_fence
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.layout import CacheLayout

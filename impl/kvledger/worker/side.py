@@ -12,15 +12,15 @@ from dataclasses import asdict, dataclass, field
 from itertools import takewhile
 from typing import Any
 
-from kvledger.background import WorkerThread
 from kvledger.cache.floats import Floats
 from kvledger.cache.samples import LayerSample, Sample
-from kvledger.clock import real_time
 from kvledger.errors import SetupError
 from kvledger.mooncake.client import HEALTHY
 from kvledger.observe import metrics, readings, state
 from kvledger.observe.meter import Figures
 from kvledger.protocol import Abandoned, Copied, Job, Kind, RankSnapshot, RankView, Report, StepPlan
+from kvledger.runtime.background import WorkerThread
+from kvledger.runtime.clock import real_time
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
 from kvledger.worker.fence import Fence, LoadFences
 from kvledger.worker.memory.sampling import since, take_sample

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from kvledger.cli.app import app
 from kvledger.cli.probe import write_status
 from kvledger.observe.metrics import LANE_UP
-from kvledger.times import STATUS_STALE_S
+from kvledger.runtime.times import STATUS_STALE_S
 from tests.support.processes import python
 
 

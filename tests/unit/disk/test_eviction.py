@@ -7,8 +7,8 @@ import time
 import pytest
 
 from kvledger.disk import candidates, place
-from kvledger.disk.folder import Folder, Stored
 from kvledger.disk.limit import OWN_BYTES, cost
+from kvledger.disk.tier import DiskTier, Stored
 
 PROMPT = 40
 
@@ -26,7 +26,7 @@ def write(folder, new):
 
 
 def full_folder(root, prompts):
-    (folder := Folder(root, OWN_BYTES + prompts * PROMPT * cost(0))).open()
+    (folder := DiskTier(root, OWN_BYTES + prompts * PROMPT * cost(0))).open()
     for prompt in range(prompts):
         write(folder, keys(prompt))
     return folder
@@ -35,12 +35,12 @@ def full_folder(root, prompts):
 @pytest.mark.parametrize("writer", ["the same", "another", "a new one"])
 def test_a_superseded_state_outlives_old_files_and_goes_before_young_files(tmp_path, writer):
     """The folder holds 32 prompts, so the state's turn comes after four."""
-    folder, other = full_folder(tmp_path, 32), Folder(tmp_path)
+    folder, other = full_folder(tmp_path, 32), DiskTier(tmp_path)
     state, used_again = keys(0, group=1, count=2)
     write(other, [state, used_again])
     assert [folder.supersede(key) for key in (state, used_again, state)] == [True, True, False]
     other.touch(used_again)
-    writing = {"the same": folder, "another": other, "a new one": Folder(tmp_path)}[writer]
+    writing = {"the same": folder, "another": other, "a new one": DiskTier(tmp_path)}[writer]
     stays = []
     for prompt in range(32, 38):
         write(writing, keys(prompt))
@@ -53,7 +53,7 @@ def test_a_superseded_state_outlives_old_files_and_goes_before_young_files(tmp_p
 def test_a_state_that_release_0_5_has_superseded_goes_first(tmp_path):
     folder = full_folder(tmp_path, 8)
     os.utime(folder.path(keys(7)[0]), (946_684_800, 946_684_800))
-    write(Folder(tmp_path), keys(8))
+    write(DiskTier(tmp_path), keys(8))
     assert [folder.has(key) for key in keys(7)[:2]] == [False, True]
 
 
@@ -61,7 +61,7 @@ def test_a_folder_with_only_superseded_states_takes_new_files(tmp_path):
     folder = full_folder(tmp_path, 4)
     for entry in folder.entries():
         folder.supersede(entry.key)
-    write(Folder(tmp_path), keys(4))
+    write(DiskTier(tmp_path), keys(4))
     assert all(map(folder.has, keys(4)))
     assert len(list(folder.entries())) <= 4 * PROMPT
 
@@ -70,7 +70,7 @@ def test_a_candidate_that_is_used_stays_and_a_prompt_loses_its_end_first(tmp_pat
     folder = full_folder(tmp_path, 8)
     write(folder, keys(8))
     used = keys(2)
-    assert all(map(Folder(tmp_path).touch, used))
+    assert all(map(DiskTier(tmp_path).touch, used))
     write(folder, keys(9, count=PROMPT * 3 // 2))
     has = [folder.has(key) for key in keys(3)]
     assert (all(map(folder.has, used)), has[0], has[-1], has) == (True, True, False, sorted(has, reverse=True))
@@ -86,7 +86,7 @@ def test_a_busy_folder_holds_whole_prompts_and_needs_few_calls(tmp_path, monkeyp
     monkeypatch.setattr(candidates, "MOST_CANDIDATES", pool)
     first = full_folder(tmp_path, room)
     monkeypatch.setattr(place, "is_networked", lambda _: is_far)
-    folders, calls, whole, lstat = [Folder(tmp_path) for _ in range(writers)], [], [], os.lstat
+    folders, calls, whole, lstat = [DiskTier(tmp_path) for _ in range(writers)], [], [], os.lstat
     monkeypatch.setattr(os, "lstat", lambda path: (calls.append(path), lstat(path))[1])
     for prompt in range(room, 2 * room):
         folder = folders[prompt % writers]

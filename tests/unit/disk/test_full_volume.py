@@ -5,7 +5,7 @@ import os
 import pytest
 
 from kvledger.cli import disk_check
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.tier import Stored
 from tests.support.volumes import small_volume
 
@@ -14,7 +14,7 @@ FILES = VOLUME // 4096
 
 
 def opened(root):
-    folder = Folder(root, 100 * VOLUME)
+    folder = DiskTier(root, 100 * VOLUME)
     folder.open()
     return folder
 

@@ -1,4 +1,4 @@
-"""The compiled loop of reads, against `Folder.read_into`. test_folder.py has the unusual files."""
+"""The compiled loop of reads, against `DiskTier.read_into`. test_folder.py has the unusual files."""
 
 import ctypes
 import mmap
@@ -9,8 +9,8 @@ from unittest import mock
 import pytest
 
 from kvledger.disk import read_loop
-from kvledger.disk.folder import Folder
 from kvledger.disk.read_loop import read_files
+from kvledger.disk.tier import DiskTier
 
 PITCH = 8192
 
@@ -21,7 +21,7 @@ def addresses(memory, pitch=PITCH):
 
 
 def test_the_loop_reads_what_python_reads_and_no_further_row(tmp_path):
-    (folder := Folder(tmp_path)).open()
+    (folder := DiskTier(tmp_path)).open()
     sizes = [1, 4095, 4097, 8191]
     keys = [f"kvl2@ns@r0@g0@{size:016x}" for size in sizes]
     for key, size in zip(keys, sizes, strict=True):

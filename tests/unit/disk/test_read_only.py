@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.disk import folder as module
-from kvledger.disk.folder import Folder
+from kvledger.disk import tier as module
+from kvledger.disk.tier import DiskTier
 from tests.support.volumes import read_only_view
 from tests.support.watched import file_of
 
@@ -18,7 +18,7 @@ NOBODY = 65534
 
 @pytest.fixture
 def writer(tmp_path):
-    folder = Folder(tmp_path / "disk", 16 << 20)
+    folder = DiskTier(tmp_path / "disk", 16 << 20)
     folder.open()
     with folder.copying():
         folder.write(KEY, memoryview(b"kv"), 2)
@@ -28,7 +28,7 @@ def writer(tmp_path):
 @pytest.fixture
 def reader(writer, tmp_path):
     with read_only_view(writer.root, tmp_path / "view") as root:
-        folder = Folder(root, 32 << 20)
+        folder = DiskTier(root, 32 << 20)
         assert folder.open() == []
         yield folder
 
@@ -41,7 +41,7 @@ def as_nobody(root):
     with contextlib.chdir(root):
         os.setresuid(NOBODY, NOBODY, 0)
         try:
-            yield Folder(Path())
+            yield DiskTier(Path())
         finally:
             os.setresuid(0, 0, 0)
 
@@ -61,7 +61,7 @@ def test_a_writers_clear_and_a_readers_copy_exclude_each_other(reader, writer, m
     assert allowed
 
 
-@pytest.mark.parametrize("call", [Folder.tidy, lambda folder: folder.has_each([KEY])], ids=["rank", "scheduler"])
+@pytest.mark.parametrize("call", [DiskTier.tidy, lambda folder: folder.has_each([KEY])], ids=["rank", "scheduler"])
 def test_a_folder_that_becomes_writable_is_opened_again(reader, call):
     subprocess.run(["mount", "-o", "remount,bind,rw", reader.root], check=True)
     call(reader)
@@ -77,7 +77,7 @@ def test_a_folder_that_was_shipped_without_its_lock_files_allows_copies(reader, 
 
 def test_a_read_only_folder_that_nobody_has_used_is_an_error(tmp_path):
     with read_only_view(tmp_path, tmp_path / "view") as root, pytest.raises(OSError, match="Read-only"):
-        Folder(root).open()
+        DiskTier(root).open()
 
 
 def test_another_user_needs_the_chmod_of_the_manual(writer):

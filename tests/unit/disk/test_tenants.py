@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from kvledger.cli.stored_files import Files
-from kvledger.disk.folder import Folder
 from kvledger.disk.tenants import as_seen_by
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace, record_seed_key, tenant_tag
 from kvledger.tier import Rows, Stored
 
@@ -20,7 +20,7 @@ def write(folder, *keys, size=2):
 
 @pytest.fixture
 def default(tmp_path):
-    folder = Folder(tmp_path, 4 << 20)
+    folder = DiskTier(tmp_path, 4 << 20)
     folder.open()
     folder.write(OLD, memoryview(b"kv"), 2)  # like an earlier release, this makes no list
     return folder
@@ -28,7 +28,7 @@ def default(tmp_path):
 
 @pytest.fixture
 def named(default):
-    folder = as_seen_by("a", Folder(default.root))
+    folder = as_seen_by("a", DiskTier(default.root))
     folder.open()
     return folder
 
@@ -67,7 +67,7 @@ def test_the_second_writer_of_the_list_keeps_the_first_list(default, named, monk
     scan = default._tenantless_files
 
     def scan_after_another_writer():
-        write(Folder(default.root), NEW)
+        write(DiskTier(default.root), NEW)
         return scan()
 
     monkeypatch.setattr(default, "_tenantless_files", scan_after_another_writer)
@@ -86,7 +86,7 @@ def test_the_limit_covers_all_tenants_whatever_their_names_are(default):
         keys = KeySpace(namespace="n", tenant=tenant_tag(name)).object_keys(
             shard=0, names=[b"%d" % n for n in range(20)]
         )
-        write(as_seen_by(name, Folder(default.root)), *keys, size=64 << 10)
+        write(as_seen_by(name, DiskTier(default.root)), *keys, size=64 << 10)
     files = list(default.root.rglob("kvl2@*"))
     assert {path.parent.parent for path in files} == {Path(default._top)}
     assert 2 << 20 < sum(path.stat().st_size for path in files) <= 4 << 20

@@ -20,11 +20,11 @@ from vllm.utils import hashing
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.request import Request
 
-from kvledger.faults import Faults
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import HEADER, Media
 from kvledger.identity.names import BlockNames, final_tokens, named_tokens
 from kvledger.keys import mark
+from kvledger.runtime.faults import Faults
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_adapter
 from tests.unit.identity.follower import make_weights

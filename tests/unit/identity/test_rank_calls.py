@@ -4,7 +4,7 @@ import functools
 
 import pytest
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.sides import call_rank
 from tests.support.ledgers import make_ledger
 from tests.unit.identity.follower import make_weights

@@ -6,12 +6,12 @@ from typing import Any, ClassVar
 import pytest
 
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
 from kvledger.local_store.rejoin import rejoining
 from kvledger.mooncake.client import UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.join import join_for_engine
 from kvledger.mooncake.reconnecting import ReconnectingClient
+from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
 

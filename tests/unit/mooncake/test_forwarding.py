@@ -8,10 +8,10 @@ import pytest
 
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 
 ROW = 4096
 TRANSFERS = {

@@ -9,13 +9,13 @@ import pytest
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.mooncake import reconnecting
 from kvledger.mooncake.client import HEALTHY, UNREACHABLE
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.reconnecting import ReconnectingClient, Route
-from kvledger.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 

@@ -10,11 +10,11 @@ from unittest import mock
 
 import pytest
 
-from kvledger.background import LateError
 from kvledger.errors import StoreError
 from kvledger.mooncake import trial
+from kvledger.runtime.background import LateError
+from kvledger.runtime.times import TRIAL_TIMEOUT_S
 from kvledger.settings.loading import load_settings
-from kvledger.times import TRIAL_TIMEOUT_S
 
 SETTINGS = load_settings({}, {})
 

@@ -8,12 +8,12 @@ from unittest import mock
 
 import pytest
 
-from kvledger.faults import Faults
 from kvledger.observe import metrics
 from kvledger.observe.export import exporter as module
 from kvledger.observe.export import page
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.stats import LedgerStats
+from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 
 GAUGE, COUNTER = metrics.MUTED.series(), metrics.LOOKUP_TOKENS.series("hit")

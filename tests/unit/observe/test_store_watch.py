@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics, store_watch
@@ -95,8 +95,8 @@ def test_the_eviction_rate_starts_again_after_a_restart_or_an_outage(caplog, mon
 
 
 def test_a_folder_tells_its_wear_and_the_age_of_evicted_files_without_a_master(tmp_path):
-    (folder := Folder(tmp_path, 16 << 20)).open()
-    watch = store_watch.StoreWatch("a", lambda: None, {"disk": Folder(tmp_path).figures})
+    (folder := DiskTier(tmp_path, 16 << 20)).open()
+    watch = store_watch.StoreWatch("a", lambda: None, {"disk": DiskTier(tmp_path).figures})
     watch.poll(0)
     assert metrics.DISK_EVICTED_AGE.series("a") not in watch.readings
     for number in range(20):

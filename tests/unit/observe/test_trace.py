@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from kvledger.errors import ConfigError, NotATraceError
-from kvledger.faults import Faults
 from kvledger.observe.meter import Meter
 from kvledger.observe.observer import Observer
 from kvledger.observe.trace import TraceRecorder, read
 from kvledger.protocol import Copied, Report, Result
+from kvledger.runtime.faults import Faults
 from tests.support.ledgers import make_ledger, store
 from tests.support.limits import HANG_S
 

@@ -4,7 +4,7 @@ import pytest
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.request_options import NOTHING, USUAL, Options, RequestOptions
 
 

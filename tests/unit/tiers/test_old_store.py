@@ -9,12 +9,12 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore, write_memory
-from kvledger.background import call_in_thread
 from kvledger.errors import ConfigError, StoreError
-from kvledger.faults import Faults
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here
 from kvledger.tier import Rows

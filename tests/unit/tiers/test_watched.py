@@ -9,13 +9,14 @@ from unittest import mock
 import pytest
 
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
+from kvledger.runtime.silence import SLOWEST_BYTES_PER_S
+from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.settings.loading import load_settings
-from kvledger.silence import SLOWEST_BYTES_PER_S
 from kvledger.tier import Rows, Stored, Tier
 from kvledger.tiers.watched import (
     KEYS_PER_QUESTION,
@@ -25,7 +26,6 @@ from kvledger.tiers.watched import (
     WRITE_REST_S,
     WatchedTier,
 )
-from kvledger.times import ANSWER_SHARE
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 

@@ -11,10 +11,10 @@ import torch
 from harness.faults import FaultyStore
 from harness.memory_store import MemoryStore
 from harness.ranks import BareRank
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.keys import Heads, KeySpace
 from kvledger.protocol import Job, Kind, Result
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence

@@ -1,1 +1,1 @@
-"""`kvledger explain`: the prefill by its cause. `kvledger.misses` finds the causes."""
+"""`kvledger explain`: the prefill by its cause. `kvledger.analysis.misses` finds the causes."""

@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
+from kvledger.analysis.sizing.trace import read_trace
 from kvledger.cli.common import AsJson, console, error_console, told
 from kvledger.cli.explain.report import make_report
 from kvledger.cli.explain.show import show
 from kvledger.cli.explain.simulated import simulate
 from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
-from kvledger.sizing.trace import read_trace
 
 
 def explain(
@@ -32,7 +32,7 @@ def explain(
 
     The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for an invalid argument.
     """
-    from kvledger.misses.records import tally_records  # other commands start without NumPy
+    from kvledger.analysis.misses.records import tally_records  # other commands start without NumPy
 
     if plot is not None:
         check_plot(plot)

@@ -9,11 +9,11 @@ from operator import add
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from kvledger.analysis.misses.causes import Cause
+from kvledger.analysis.misses.tally import Period
 from kvledger.cli.explain.report import Report
 from kvledger.cli.explain.show import MOST_TENANTS, name_of
 from kvledger.cli.explain.words import when, words_of
-from kvledger.misses.causes import Cause
-from kvledger.misses.tally import Period
 
 COLOURS = {
     Cause.NEW: "#b8b8b8",

@@ -3,10 +3,10 @@
 from dataclasses import dataclass, replace
 from typing import Any
 
+from kvledger.analysis.misses.causes import Cause
+from kvledger.analysis.misses.tally import Tallies, Tally
 from kvledger.cli.explain.verdict import MOSTLY, Verdict, verdict_of
 from kvledger.cli.explain.words import words_of
-from kvledger.misses.causes import Cause
-from kvledger.misses.tally import Tallies, Tally
 
 MOST_GROUPS = 20
 LEAST_GROUP = 0.005

@@ -2,12 +2,12 @@
 
 from rich.table import Table
 
+from kvledger.analysis.misses.causes import PASSAGES, Cause, Position
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
 from kvledger.cli.explain.report import Report, Split, Tenant, avoidable_tokens
 from kvledger.cli.explain.verdict import NOTABLE, Verdict
 from kvledger.cli.explain.words import ABOUT_PASSAGES, printable, when, where, words_of
-from kvledger.misses.causes import PASSAGES, Cause, Position
 
 BAR = 25
 MOST_TENANTS = 20

@@ -1,10 +1,10 @@
 """Explains records of 0.6.0 and the traces of other programs. These have no hits, so `kvledger plan`'s simulation gives them."""
 
+from kvledger.analysis.misses.causes import Cause
+from kvledger.analysis.misses.tally import Tallies
+from kvledger.analysis.sizing.routing import Routing
+from kvledger.analysis.sizing.trace import Progress, Trace
 from kvledger.cli.plan.scenario import Question, Scenario
-from kvledger.misses.causes import Cause
-from kvledger.misses.tally import Tallies
-from kvledger.sizing.routing import Routing
-from kvledger.sizing.trace import Progress, Trace
 
 NO_HITS = (
     "these files contain no hits or tenants because kvledger 0.6.0 or another program wrote them. "

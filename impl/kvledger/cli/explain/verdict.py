@@ -4,12 +4,12 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from kvledger.analysis.misses.causes import NO_ANSWER, Cause, Incidents, Pattern, Position
+from kvledger.analysis.misses.places import quantile
+from kvledger.analysis.misses.tally import Tallies, Tally
 from kvledger.cli import units
 from kvledger.cli.explain import words
 from kvledger.cli.explain.words import when, where, words_of
-from kvledger.misses.causes import NO_ANSWER, Cause, Incidents, Pattern, Position
-from kvledger.misses.places import quantile
-from kvledger.misses.tally import Tallies, Tally
 
 NOTABLE = 0.05
 """A smaller share of the prefill gets no verdict."""

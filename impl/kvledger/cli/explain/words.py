@@ -4,7 +4,7 @@ import re
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from kvledger.misses.causes import NO_ANSWER, PASSAGES, Cause, Pattern, Position
+from kvledger.analysis.misses.causes import NO_ANSWER, PASSAGES, Cause, Pattern, Position
 
 
 class Words(NamedTuple):

@@ -1,1 +1,1 @@
-"""`kvledger plan`: the hit rate by the size of the store. `kvledger.sizing` calculates it."""
+"""`kvledger plan`: the hit rate by the size of the store. `kvledger.analysis.sizing` calculates it."""

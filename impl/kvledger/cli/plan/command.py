@@ -10,17 +10,17 @@ from typing import Annotated, Any, cast
 
 import typer
 
+from kvledger.analysis.sizing.models import model_sizes
+from kvledger.analysis.sizing.routing import Routing
+from kvledger.analysis.sizing.trace import read_trace
 from kvledger.cli.common import AsJson, console, error_console, fail, told
 from kvledger.cli.plan.plot import draw
 from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.scenario import Question, Scenario
 from kvledger.cli.plan.show import show
 from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
+from kvledger.scheduler.record.format import MOST_TOKENS, TimeUnit
 from kvledger.settings import config_values
-from kvledger.sizing.format import MOST_TOKENS, TimeUnit
-from kvledger.sizing.models import model_sizes
-from kvledger.sizing.routing import Routing
-from kvledger.sizing.trace import read_trace
 
 MOST_ENGINES = 100_000
 _DRIVE_SIZE = re.compile(r"([0-9.]+)\s*([GTP])B?")

@@ -8,12 +8,12 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from kvledger.analysis.sizing.fleet import COMPRESSION_GAIN, Fleet
+from kvledger.analysis.sizing.period import Gap
+from kvledger.analysis.sizing.routing import Routing
+from kvledger.analysis.sizing.trace import Progress
 from kvledger.cli.plan.scenario import Scenario
-from kvledger.sizing.fleet import COMPRESSION_GAIN, Fleet
-from kvledger.sizing.format import Facts
-from kvledger.sizing.period import Gap
-from kvledger.sizing.routing import Routing
-from kvledger.sizing.trace import Progress
+from kvledger.scheduler.record.format import Facts
 
 MOST_ROWS = 12
 FLAT = 0.002

@@ -6,16 +6,16 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from kvledger.analysis.sizing import machine_code
+from kvledger.analysis.sizing.fleet import Fleet, Play, play_in_python
+from kvledger.analysis.sizing.models import ModelSizes
+from kvledger.analysis.sizing.period import Period
+from kvledger.analysis.sizing.routing import Routing, route
+from kvledger.analysis.sizing.trace import Progress, Trace
+from kvledger.analysis.sizing.traffic import Traffic
 from kvledger.cli import units
 from kvledger.cli.common import error_console, fail
-from kvledger.sizing import machine_code
-from kvledger.sizing.fleet import Fleet, Play, play_in_python
-from kvledger.sizing.format import Facts
-from kvledger.sizing.models import ModelSizes
-from kvledger.sizing.period import Period
-from kvledger.sizing.routing import Routing, route
-from kvledger.sizing.trace import Progress, Trace
-from kvledger.sizing.traffic import Traffic
+from kvledger.scheduler.record.format import Facts
 
 NOTABLE_EXCESS = 0.02
 """If the real hit rate exceeds the best simulated rate by more than this, the command warns."""

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 from rich.table import Table
 
+from kvledger.analysis.sizing.routing import Routing
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
 from kvledger.cli.plan.report import CLEAR_GAIN, OtherRouting, Report, Today, write_back_pays
-from kvledger.sizing.routing import Routing
 
 BAR = 20
 ROUTED = {Routing.RECORDED: "as recorded", Routing.RANDOM: "at random", Routing.SESSION: "by session"}

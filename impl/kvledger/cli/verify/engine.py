@@ -19,16 +19,16 @@ from typing import Any, TypeVar
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from kvledger.background import call_in_thread
 from kvledger.cli.verify import server
 from kvledger.cli.verify.hashes import Layer
 from kvledger.cli.verify.prompts import ANSWER_TOKENS, Shape
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.stopping import NotChecked, stop_if_interrupted
 from kvledger.cli.verify.verdict import DISK, MEMORY, Answer
-from kvledger.clock import real_time, running_time
 from kvledger.local_store.ports import free_ports
 from kvledger.observe import metrics
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.clock import real_time, running_time
 
 T = TypeVar("T")
 

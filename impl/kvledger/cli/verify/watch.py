@@ -13,7 +13,7 @@ import torch
 import xxhash
 
 from kvledger.cli.verify.stopping import NotChecked
-from kvledger.clock import real_time
+from kvledger.runtime.clock import real_time
 from kvledger.vllm_glue.compat import cache_groups
 
 NULL_BLOCK = 0

@@ -19,8 +19,8 @@ import sys
 from pathlib import Path
 from socket import AF_INET, AF_INET6, AddressFamily
 
-from kvledger.clock import await_bytes, running_time
 from kvledger.errors import ConfigError, StoreError
+from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import endpoints, is_locator
 

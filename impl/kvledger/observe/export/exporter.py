@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING
 from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
 
-from kvledger.clock import real_time
-from kvledger.faults import Faults
 from kvledger.keys import fingerprint
 from kvledger.mooncake.host.addresses import split_address
 from kvledger.observe.export.address import default_address
@@ -20,6 +18,8 @@ from kvledger.observe.export.page import TIMEOUT_S, MetricsPage, is_same_user
 from kvledger.observe.meter import INTERVAL_S, Figures, has_ended, merge, type_of
 from kvledger.observe.metrics import Type
 from kvledger.observe.stats import LedgerStats, Summary
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
 from kvledger.settings.config import Settings
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.master_metrics import EVICTS_FROM, Space
+from kvledger.runtime.times import LEASE_S, STORE_READ_EVERY_S
 from kvledger.scheduler.conversations.eviction_age import EvictionAge
 from kvledger.scheduler.conversations.notes import Notes
-from kvledger.times import LEASE_S, STORE_READ_EVERY_S
 
 MOST_KEYS = 1 << 18
 """Above this the oldest states are forgotten here. The master's own eviction takes them."""

@@ -10,20 +10,20 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from kvledger.cache.groups import GroupPlan
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
 from kvledger.keys import KeySpace, Note
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_metrics import Space
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.work_queue import WorkQueue
 from kvledger.scheduler.conversations.last_uses import LastUses
 from kvledger.scheduler.conversations.notes import Notes
 from kvledger.scheduler.conversations.removals import Removals
 from kvledger.scheduler.conversations.turns import Turn
 from kvledger.tier import Tier
-from kvledger.work_queue import WorkQueue
 
 MOST_TURNS = 512
 """While the store or a tier hangs, the oldest turns above this number are dropped."""

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.errors import ProtocolError
+from kvledger.runtime.times import ANSWER_VALID_S
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.tier import Tier
-from kvledger.times import ANSWER_VALID_S
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
+from kvledger.runtime.times import SHARED_ANSWER_S
 from kvledger.scheduler.lookup.other_writers import KeyQuery
 from kvledger.scheduler.lookup.questions import Lookup
-from kvledger.times import SHARED_ANSWER_S
 
 
 class RecentAnswers:

@@ -16,7 +16,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvledger.clock import real_clock
+from kvledger.runtime.clock import real_clock
+from kvledger.runtime.times import ANSWER_VALID_S, MISS_VALID_S
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.lookup.hit_state import HitState, PendingLookup
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
@@ -24,7 +25,6 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.tier import Tier
-from kvledger.times import ANSWER_VALID_S, MISS_VALID_S
 from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:

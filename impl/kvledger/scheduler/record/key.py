@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from kvledger.background import call_in_thread
-from kvledger.clock import real_time
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
+from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.clock import real_time
 from kvledger.scheduler.record.key_places import InFile, InMemory, InTier, Place, new_seed
 from kvledger.settings.config import Settings
 from kvledger.tiers.watched import WatchedTier

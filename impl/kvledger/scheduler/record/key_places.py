@@ -16,10 +16,10 @@ from kvledger.local_store.daemon_socket import make_private
 from kvledger.local_store.known_folders import notes_directory, write_lasting
 from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.codes import Code
+from kvledger.runtime.times import LEASE_S
 from kvledger.settings.config import Settings
 from kvledger.tier import Stored
 from kvledger.tiers.watched import WatchedTier
-from kvledger.times import LEASE_S
 
 SEED_DIGITS = 52
 CHECK_DIGITS = 8

@@ -11,11 +11,10 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.record.forks import Forks
+from kvledger.scheduler.record.format import FINE_TOKENS, ID_BYTES, WINDOW, Prefill
 from kvledger.scheduler.record.ids import HASH_BYTES, Ids, joined
 from kvledger.scheduler.record.marks import Windows, choose_windows, marks_of
 from kvledger.scheduler.sources import Sources
-from kvledger.sizing.format import FINE_TOKENS, WINDOW, Prefill
-from kvledger.sizing.trace import ID_BYTES
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

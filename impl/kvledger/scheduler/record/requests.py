@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvledger.clock import real_time
+from kvledger.runtime.clock import real_time
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.files import RecordFiles
+from kvledger.scheduler.record.format import BLOCK_TOKENS, Facts, Line
 from kvledger.scheduler.record.ids import HASH_BYTES, ID_BITS, Ids, joined
 from kvledger.scheduler.record.prefills import Noted, Prefills, tokens_with_kv
 from kvledger.scheduler.request_state import RequestState
-from kvledger.sizing.format import BLOCK_TOKENS, Facts, Line
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

@@ -7,7 +7,7 @@ this client's protection.
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.request_options import seconds
 
 if TYPE_CHECKING:

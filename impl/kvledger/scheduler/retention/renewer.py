@@ -9,19 +9,19 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from kvledger.clock import real_time
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.selftest import MARK
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
+from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.times import RENEW_S, STARVED_S
+from kvledger.runtime.work_queue import WorkQueue
 from kvledger.scheduler.retention.holds import Hold, Holds
 from kvledger.scheduler.retention.leases import Leases
-from kvledger.times import RENEW_S, STARVED_S
-from kvledger.work_queue import WorkQueue
 
 
 class LeaseRenewer:

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from kvledger.clock import real_clock
 from kvledger.mooncake.client import StoreClient
 from kvledger.protocol import Job, Settled
+from kvledger.runtime.clock import real_clock
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns, TurnState
 from kvledger.scheduler.retention.hints import Hints, read_hints

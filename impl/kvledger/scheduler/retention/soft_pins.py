@@ -3,7 +3,7 @@
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from kvledger.times import SOFT_PIN_S
+from kvledger.runtime.times import SOFT_PIN_S
 
 
 class SoftPins:

@@ -20,7 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_64_intdigest as xxh3
 
-from kvledger.compiled import Compiled
+from kvledger.runtime.compiled import Compiled
 
 Numbers = NDArray[np.int64]
 Sums = NDArray[np.uint64]

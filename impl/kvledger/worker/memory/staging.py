@@ -18,9 +18,9 @@ from typing import Any
 
 import torch
 
-from kvledger.clock import running_time
 from kvledger.errors import ConfigError
 from kvledger.mooncake.host.memory import memory_available
+from kvledger.runtime.clock import running_time
 from kvledger.worker.memory.copy_loop import ALIGNMENT
 
 logger = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from kvledger.clock import wait_running
+from kvledger.runtime.clock import wait_running
 from kvledger.worker.memory.gpudirect import DriverError, Gpu
 
 logger = logging.getLogger(__name__)

@@ -5,9 +5,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import repeat
 
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.protocol import Job, Use
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import Slot

@@ -3,8 +3,8 @@
 import threading
 from collections.abc import Callable, Collection
 
-from kvledger.clock import running_time
 from kvledger.protocol import Copied, Job, Kind, Life, RankLedger, RankSnapshot, RankView, Report, Result
+from kvledger.runtime.clock import running_time
 
 
 class LockedRankLedger:

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from kvledger.clock import running_time
 from kvledger.protocol import Job, Result
+from kvledger.runtime.clock import running_time
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import pack_row

@@ -6,8 +6,8 @@ import threading
 from dataclasses import replace
 from unittest import mock
 
-from kvledger.faults import Faults
 from kvledger.keys import KeySpace
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.conversations.superseder import Superseder
 from kvledger.scheduler.conversations.turns import Turn
 from tests.support import plans

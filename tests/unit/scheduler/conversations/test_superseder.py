@@ -7,7 +7,7 @@ import pytest
 
 from harness.faults import Gate
 from kvledger.errors import StoreError
-from kvledger.faults import Faults
+from kvledger.runtime.faults import Faults
 from kvledger.scheduler.conversations import superseder as module
 from tests.support.dict_tier import DictTier
 from tests.support.limits import HANG_S

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any
 
-from kvledger.faults import Faults
-from kvledger.health import Health
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.scheduler.lookup.service import LookupService
 from tests.support.lookups import KEYS
 from tests.support.watched import for_lookups

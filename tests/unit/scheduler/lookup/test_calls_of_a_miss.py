@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from harness.memory_store import MemoryStore
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import SEALED, Heads, KeySpace, mark
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.secret import Secret
@@ -67,7 +67,7 @@ def find(service, names=NAMES, make=Lookup):
 @pytest.mark.parametrize("has_tier", [False, True], ids=["memory", "with a tier"])
 @pytest.mark.parametrize("space", SPACES.values(), ids=SPACES)
 def test_a_miss_costs_one_call(start, space, has_tier, tmp_path):
-    service = start(Master(), space, [Folder(tmp_path)] * has_tier)
+    service = start(Master(), space, [DiskTier(tmp_path)] * has_tier)
     assert (find(service), service.counters.calls) == (0, 1)
 
 

@@ -5,10 +5,10 @@ import time
 
 import pytest
 
-from kvledger.disk.folder import Folder, Stored
-from kvledger.faults import Faults
-from kvledger.health import Health
+from kvledger.disk.tier import DiskTier, Stored
 from kvledger.mooncake.codes import Code
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.scheduler.lookup.service import LookupService
 from tests.support.limits import HANG_S
 from tests.support.lookups import KEYS, Store
@@ -24,9 +24,9 @@ def key(block, shard):
 
 @pytest.fixture
 def folder(tmp_path):
-    (made := Folder(tmp_path)).open()
+    (made := DiskTier(tmp_path)).open()
     made.write_all([Stored(key(b, s), memoryview(b""), 0) for b in range(len(NAMES)) for s in range(SHARDS)])
-    return Folder(tmp_path)
+    return DiskTier(tmp_path)
 
 
 @pytest.fixture

@@ -15,13 +15,14 @@ from vllm.v1.request import Request
 
 from harness.memory_store import MemoryStore
 from kvledger.cache.groups import GroupPlan
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ProtocolError
 from kvledger.identity.names import group_names
 from kvledger.keys import Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Report, Result, Settled
+from kvledger.runtime.times import MISS_VALID_S
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
@@ -30,7 +31,6 @@ from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.settings.config import Settings
-from kvledger.times import MISS_VALID_S
 from kvledger.vllm_glue import engine as glue
 from tests.support.contexts import make_context
 from tests.support.dict_tier import DictTier
@@ -56,7 +56,7 @@ class Engine:
         plan: GroupPlan | None = None,
         *,
         asks: bool = True,
-        folder: Folder | None = None,
+        folder: DiskTier | None = None,
         tiers: Sequence[DictTier] = (),
         shares_loads: bool = True,
         budget: int = 0,
@@ -137,8 +137,8 @@ def make() -> Iterator[Callable[..., Engine]]:
 
 
 @pytest.fixture
-def folder(tmp_path) -> Folder:
-    made = Folder(tmp_path, 1 << 30)
+def folder(tmp_path) -> DiskTier:
+    made = DiskTier(tmp_path, 1 << 30)
     made.open()
     return made
 

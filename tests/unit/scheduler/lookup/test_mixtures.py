@@ -16,14 +16,14 @@ from vllm.v1.request import Request
 
 from harness.memory_store import MemoryStore
 from kvledger.cache.groups import Group
-from kvledger.faults import Faults
-from kvledger.health import Health
 from kvledger.identity.names import group_names
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.health import Health
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.request_lookups import RequestLookups

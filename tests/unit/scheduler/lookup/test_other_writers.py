@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from kvledger._legacy import OldHits, needed_by_writer, other_writers
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form, Heads, KeySpace
 from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
@@ -73,7 +73,7 @@ def test_a_scan_asks_each_other_writer_once_for_the_last_shard_of_all_blocks():
 
 
 def test_the_last_answer_about_a_block_says_where_it_is(tmp_path):
-    tier = Folder(tmp_path)
+    tier = DiskTier(tmp_path)
     lookup = Lookup(NAMES, "e", 0.0, places=dict.fromkeys([NAMES[0], NAMES[2]], Place(tier=tier)))
     query = KeyQuery(lookup, NAMES[:2], Form(of=1), range(1))
     query.on_answer([[1, 0]])

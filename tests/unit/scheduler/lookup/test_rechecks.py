@@ -8,10 +8,10 @@ import pytest
 
 from kvledger.mooncake.codes import Code
 from kvledger.protocol.selection import KNOWN_HASHES
+from kvledger.runtime.times import LEASE_S
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import RECHECK_KEYS
-from kvledger.times import LEASE_S
 from tests.support.ledgers import make_ledger
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, Store

@@ -5,11 +5,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from kvledger import background
-from kvledger.clock import running_time
+from kvledger.runtime import background
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.times import SHARED_ANSWER_S
 from kvledger.scheduler.lookup import service as service_module
 from kvledger.scheduler.lookup.questions import Lookup
-from kvledger.times import SHARED_ANSWER_S
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, KEYS, Store
 from tests.support.processes import wait_until

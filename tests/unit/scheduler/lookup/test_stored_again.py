@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
@@ -41,12 +41,12 @@ def test_the_first_block_of_format_1_gives_a_warning(lines, integrity, warnings)
 
 @pytest.mark.parametrize("masters", ["127.0.0.1:2", "127.0.0.1:1 to 127.0.0.1:2"])
 def test_a_folders_blocks_are_stored_again_and_no_folder_counts_as_the_old_store(tmp_path, masters):
-    read_only = Folder(tmp_path)
+    read_only = DiskTier(tmp_path)
     read_only.is_writable = False
     meter = Meter()
     meter.on = True
     again = StoredAgain(load_settings({"master_server_address": masters}, {}), meter, 0.0)
-    places = [Place(tier=read_only), Place(tier=Folder(tmp_path))]
+    places = [Place(tier=read_only), Place(tier=DiskTier(tmp_path))]
     assert again.end(loaded(), places, 0.0) == [b"a", b"b"]
     assert again.end(loaded(copy_up=frozenset({0, 1})), places, 0.0) == [b"a"], "only a save reaches the other tiers"
     assert not meter.take({}).get(metrics.UPGRADE_BLOCKS.series("old"))

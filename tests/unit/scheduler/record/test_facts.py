@@ -9,12 +9,12 @@ from unittest import mock
 import pytest
 
 from harness.memory_store import MemoryStore
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.record.facts import EngineFacts
+from kvledger.scheduler.record.format import Facts
 from kvledger.settings.config import Settings
-from kvledger.sizing.format import Facts
 from kvledger.tier import Stored
 from tests.support import plans
 from tests.support.contexts import make_context
@@ -44,7 +44,7 @@ def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, com
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
     client = None if memory is None else MemoryStore(memory)
     with tempfile.TemporaryDirectory() as root:
-        folder = Folder(Path(root), DISK_BYTES)
+        folder = DiskTier(Path(root), DISK_BYTES)
         folder.open()
         folder.write_all([Stored(key, memoryview(data), len(data)) for key, data in (files or {}).items()])
         if error:

@@ -10,12 +10,12 @@ from unittest import mock
 import pytest
 
 from harness.faults import Gate
+from kvledger.analysis.sizing.reading import texts
 from kvledger.scheduler.record import requests
+from kvledger.scheduler.record.format import Facts
 from kvledger.scheduler.record.prefills import Prefills
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
-from kvledger.sizing.format import Facts
-from kvledger.sizing.reading import texts
 from tests.support import plans
 from tests.support.contexts import make_context
 from tests.support.limits import HANG_S

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import folder as folder_module
 from kvledger.disk import locks
-from kvledger.disk.folder import Folder
+from kvledger.disk import tier as folder_module
 from kvledger.disk.layout import TOP
+from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.worker.transfer.keeper import copies
@@ -59,9 +59,9 @@ class Operator:
     def __init__(self, rank, first):
         self.outcomes = []
         self._tiers, self._steps_left, self._is_clearing = rank.tiers, first, False
-        for owner, name in [(rank.store, "put"), (folder_module, "locked"), (Folder, "write_all"), (os, "rename")]:
+        for owner, name in [(rank.store, "put"), (folder_module, "locked"), (DiskTier, "write_all"), (os, "rename")]:
             rank.watch(owner, name, before=self._step)
-        for owner, name in [(rank.store, "get"), (Folder, "read_into"), (Folder, "last_clear")]:
+        for owner, name in [(rank.store, "get"), (DiskTier, "read_into"), (DiskTier, "last_clear")]:
             rank.watch(owner, name, after=self._step)
 
     def _step(self, *_):
@@ -101,7 +101,7 @@ def test_a_clear_at_any_step_of_a_copy_fails_or_is_final(tmp_path, monkeypatch, 
 @pytest.mark.parametrize(("force", "other"), [(True, "a"), (False, "z")], ids=["forced", "listed"])
 def test_nothing_is_copied_from_the_first_removal_of_a_clear_to_the_last(rank, tmp_path, source, force, other):
     """The command also clears another folder, before or after the rank's folder."""
-    Folder(tmp_path / other).open()
+    DiskTier(tmp_path / other).open()
     fill(rank, source)
     copied = []
 
@@ -109,9 +109,9 @@ def test_nothing_is_copied_from_the_first_removal_of_a_clear_to_the_last(rank, t
         copy(rank, source)
         copied.append(rank.tiers.held(TARGETS[source]))
 
-    for owner, name in [(Folder, "clear"), (MooncakeClient, "connect"), (rank.tiers.client, "remove_by_prefix")]:
+    for owner, name in [(DiskTier, "clear"), (MooncakeClient, "connect"), (rank.tiers.client, "remove_by_prefix")]:
         rank.watch(owner, name, before=try_copy)
-    rank.watch(Folder, "clearing", before=lambda _: copied and try_copy())
+    rank.watch(DiskTier, "clearing", before=lambda _: copied and try_copy())
     has_succeeded = rank.tiers.clear(tmp_path / other, force=force)
     assert copied
     assert not any(copied)
@@ -144,7 +144,7 @@ def test_no_save_that_waits_for_the_disk_outlives_a_clear_and_later_saves_get_th
     rank.collect()
     all_rows = rank.free_rows()
     for _ in range(2):  # the writer must also notice a second clear
-        gate = rank.hold(Folder, "tidy")
+        gate = rank.hold(DiskTier, "tidy")
         for name in range(1, 8):  # the last saves find no room, and become errands
             rank.save(name)
             rank.report()
@@ -160,7 +160,7 @@ def test_no_save_that_waits_for_the_disk_outlives_a_clear_and_later_saves_get_th
 def test_a_load_that_has_read_before_a_clear_brings_nothing_back(rank, tier):
     rank.tiers.place(tier, 1)
     outcomes = []
-    read = (rank.store, "get") if tier == "memory" else (Folder, "read_into")
+    read = (rank.store, "get") if tier == "memory" else (DiskTier, "read_into")
     rank.watch(*read, after=lambda *_: outcomes.append(rank.tiers.clear()))
     rank.load(tier, 1)
     rank.settle()

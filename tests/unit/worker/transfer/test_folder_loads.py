@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
@@ -30,7 +30,7 @@ class FolderRank(TwoLayerRank):
     def __init__(self, root, way="loop", *, by_layer=False, with_folder=True):
         super().__init__(way, by_layer=by_layer)
         self.by_layer, self.fifos, self.jobs = by_layer, [], 0
-        self.folder = Folder(root, 1 << 30)
+        self.folder = DiskTier(root, 1 << 30)
         self.folder.open()
         tier = for_rank(self.folder, self.context)
         self.context = replace(self.context, tiers=[tier] if with_folder else [], slot_timeout_s=HANG_S)

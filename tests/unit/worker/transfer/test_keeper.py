@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import folder as folder_module
-from kvledger.disk.folder import Folder
+from kvledger.disk import tier as folder_module
+from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.keeper import errands
@@ -69,7 +69,7 @@ def test_a_file_appears_whole_also_while_a_second_writer_has_begun(rank):
 def test_a_write_that_hangs_keeps_its_row_and_no_block(rank, has_master):
     if not has_master:
         lose_master(rank)
-    all_rows, gate = rank.free_rows(), rank.hold(Folder, "write_all")
+    all_rows, gate = rank.free_rows(), rank.hold(DiskTier, "write_all")
     rank.save(1)
     assert gate.reached.wait(HANG_S)
     (copier,), _ = rank.threads.stages[Kind.STORE]
@@ -84,7 +84,7 @@ def test_a_write_that_hangs_keeps_its_row_and_no_block(rank, has_master):
 
 
 def test_writes_that_hang_leave_rows_for_saves_and_all_files_come_later(rank):
-    all_rows, gate = rank.free_rows(), rank.hold(Folder, "write_all")
+    all_rows, gate = rank.free_rows(), rank.hold(DiskTier, "write_all")
     names = range(1, ROWS + 2)
     for name in names:
         rank.save(name)
@@ -108,7 +108,7 @@ def test_a_discard_also_removes_what_a_running_copy_brings(rank, monkeypatch, so
     rank.tiers.place(source, 1)
     gate = rank.hold(os, "rename") if source == "memory" else rank.hold(rank.store, "put")
     removals = []
-    for owner in (rank.store, Folder):
+    for owner in (rank.store, DiskTier):
         rank.watch(owner, "remove", after=lambda *_: removals.append(1))
     rank.use(1)
     assert gate.reached.wait(HANG_S)
@@ -156,8 +156,8 @@ def test_a_keeper_that_hangs_drops_the_oldest_errands_above_its_limit_of_blocks(
 def hanging_writer(rank, saves):
     """The write of block 1 hangs during the block, and so many further saves have ended. Yields the files of each write."""
     writes = []
-    gate = rank.hold(Folder, "write_all")
-    rank.watch(Folder, "write_all", before=lambda _, files: writes.append(len(files)))
+    gate = rank.hold(DiskTier, "write_all")
+    rank.watch(DiskTier, "write_all", before=lambda _, files: writes.append(len(files)))
     for name in range(1, saves + 2):
         rank.save(name)
         rank.report()
@@ -180,7 +180,7 @@ def test_each_round_of_the_writer_gives_its_rows_back_before_the_next_round(rank
     monkeypatch.setattr(slot_writes, "FILES_AT_ONCE", 2)
     all_rows, lent = rank.free_rows(), []
     with hanging_writer(rank, 4):
-        rank.watch(Folder, "write_all", before=lambda *_: lent.append(len(all_rows - rank.free_rows())))
+        rank.watch(DiskTier, "write_all", before=lambda *_: lent.append(len(all_rows - rank.free_rows())))
     rank.settle()
     assert lent == [4, 2]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result
@@ -121,7 +121,7 @@ def test_the_keeper_ends_its_errand_at_such_a_call_and_does_the_next_errand(rank
 def test_a_read_that_returns_late_has_kept_its_row_and_writes_no_block(rank, tier):
     rank.tiers.place(tier, 1)
     all_rows = rank.free_rows()
-    gate = rank.hold(rank.store, "get") if tier == "memory" else rank.hold(Folder, "read_into")
+    gate = rank.hold(rank.store, "get") if tier == "memory" else rank.hold(DiskTier, "read_into")
     rank.load(tier, 1)
     assert gate.reached.wait(HANG_S)
     rank.now += SETTINGS.silence_timeout_s + 1

@@ -5,8 +5,8 @@ import threading
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import folder as folder_module
-from kvledger.disk.folder import Folder
+from kvledger.disk import tier as folder_module
+from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result, StepPlan
 from kvledger.worker.transfer.keeper import copies, prefetcher
@@ -31,7 +31,9 @@ def rank(tmp_path):
         for name in NAMES:
             made.tiers.place("folder", name)
         made.reads = []
-        made.watch(Folder, "read_each", before=lambda _, keys, _rows: made.reads.extend(int(k[-2:], 16) for k in keys))
+        made.watch(
+            DiskTier, "read_each", before=lambda _, keys, _rows: made.reads.extend(int(k[-2:], 16) for k in keys)
+        )
         yield made
 
 
@@ -124,7 +126,7 @@ def test_an_ended_prefetch_begins_no_further_read(rank, one_thread):
 
 
 def test_an_admitted_request_reads_first(rank):
-    gate = rank.hold(Folder, "read_into")
+    gate = rank.hold(DiskTier, "read_into")
     rank.load("folder", 1)
     assert gate.reached.wait(HANG_S)
     rank.prefetch([2])
@@ -138,7 +140,7 @@ def test_an_admitted_request_reads_first(rank):
 def test_only_the_save_of_a_loaded_hit_lets_other_loads_pass(rank, monkeypatch):
     monkeypatch.setattr("kvledger.worker.transfer.keeper.writes.LONGEST_PAUSE_S", HANG_S)
     assert_loaded(rank, rank.load("folder", 1))
-    gate = rank.hold(Folder, "read_each")
+    gate = rank.hold(DiskTier, "read_each")
     rank.load("folder", 2)
     is_put = threading.Event()
     rank.watch(rank.store, "put", before=lambda keys, *_: key(1) in keys and is_put.set())
@@ -169,8 +171,8 @@ def test_an_earlier_hit_has_its_lease_before_the_first_put_and_steps_renew_that_
 def test_reads_that_hang_leave_half_of_the_rows_to_saves(rank):
     all_rows = rank.free_rows()
     hanging = []
-    rank.hold(Folder, "read_each")
-    rank.watch(Folder, "read_each", before=lambda *_: hanging.append(1))
+    rank.hold(DiskTier, "read_each")
+    rank.watch(DiskTier, "read_each", before=lambda *_: hanging.append(1))
     rank.prefetch(NAMES)
     wait_until(lambda: len(hanging) == prefetcher.THREADS)
     assert len(all_rows - rank.free_rows()) <= ROWS // 2
@@ -191,7 +193,7 @@ def test_a_damaged_file_is_removed_and_never_reaches_the_memory(rank, copy):
 def test_no_clear_succeeds_between_the_read_and_the_put(rank, monkeypatch, copy):
     monkeypatch.setattr(folder_module, "CLEAR_WAIT_S", 0.0)
     outcomes = []
-    rank.watch(Folder, "read_each", after=lambda *_: outcomes.append(rank.tiers.clear()))
+    rank.watch(DiskTier, "read_each", after=lambda *_: outcomes.append(rank.tiers.clear()))
     rank.watch(rank.store, "put", before=lambda *_: outcomes.append(rank.tiers.clear()))
     copy(rank, 1)
     rank.settle()
@@ -229,7 +231,7 @@ def test_a_put_without_a_final_answer_leaves_its_rows_in_quarantine(rank, copy):
 
 
 def test_a_silent_prefetch_is_noticed_in_a_step_without_jobs(rank):
-    gate = rank.hold(Folder, "read_each")
+    gate = rank.hold(DiskTier, "read_each")
     rank.prefetch([1])
     assert gate.reached.wait(HANG_S)
     rank.now += 2 * rank.settings.silence_timeout_s

@@ -6,7 +6,7 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.errors import ProtocolError
 from kvledger.keys import SEALED
 from kvledger.local_store.shared_memory import Located
@@ -58,7 +58,7 @@ class SealedRank(TwoLayerRank):
         places = {key: (data.ctypes.data, len(data)) for key, data in self.memory.items() if key in keys}
         return Located(cast("Any", None), places)
 
-    def load(self, folder: Folder | None = None) -> list[Any]:
+    def load(self, folder: DiskTier | None = None) -> list[Any]:
         parts = self.context, self.staging
         tier = folder and for_rank(folder, self.context)
         load = TierLoad(*parts, tier, Prefetcher(self.context, tier, self.staging)) if tier else StagedLoad(*parts)
@@ -119,7 +119,7 @@ def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, 
     objects, keys = rank.backend.objects, rank.keys
     objects[keys[1]] = objects[keys[7]]
     objects[keys[0]] = flipped(objects[keys[0]])
-    folder = Folder(tmp_path, 1 << 30) if source == "folder" else None
+    folder = DiskTier(tmp_path, 1 << 30) if source == "folder" else None
     if folder is not None:
         folder.open()
         for key, data in objects.items():

@@ -8,10 +8,10 @@ from unittest import mock
 
 import pytest
 
-from kvledger.health import Health
 from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
+from kvledger.runtime.health import Health
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.staged import StagedSave

@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from kvledger.disk.folder import Folder
+from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form
 from kvledger.protocol import Job, Kind, Prefetches, Result, Use
 from kvledger.worker.transfer.batch import JobRun
@@ -25,7 +25,7 @@ class DiskRank(Rank):
     def __init__(self, root: Path) -> None:
         super().__init__()
         self.cache.zero_()
-        self.folder = Folder(root, 1 << 30)
+        self.folder = DiskTier(root, 1 << 30)
         self.folder.open()
         self.tier = for_rank(self.folder, self.context)
         self.context = replace(self.context, tiers=[self.tier])

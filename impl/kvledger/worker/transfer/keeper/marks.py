@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from kvledger.clock import real_time
+from kvledger.runtime.clock import real_time
 from kvledger.tier import Figures, Tier
 from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
 

@@ -9,10 +9,10 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
-from kvledger.clock import running_time
-from kvledger.faults import Faults
+from kvledger.runtime.clock import running_time
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.work_queue import WorkQueue
 from kvledger.tiers.watched import WatchedTier
-from kvledger.work_queue import WorkQueue
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.send_queue import SlotBatch
 

@@ -5,7 +5,6 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvledger.faults import Faults
 from kvledger.keys import group_in
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.answers import answer_name, count_bad_answers
@@ -15,7 +14,8 @@ from kvledger.mooncake.placement import Placement
 from kvledger.mooncake.ssd_parts import Part
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
-from kvledger.silence import Silence
+from kvledger.runtime.faults import Faults
+from kvledger.runtime.silence import Silence
 from kvledger.worker.memory.staging import Motion
 from kvledger.worker.transfer.objects import Named, RankObjects
 

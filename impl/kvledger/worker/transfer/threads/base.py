@@ -12,9 +12,9 @@ from typing import Any
 
 import torch
 
-from kvledger.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.mooncake.host.cgroups import usable_cores
 from kvledger.protocol import Job, Kind
+from kvledger.runtime.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.layout import CacheLayout

@@ -7,8 +7,8 @@ A thread whose read hangs is not replaced, because its successor would hang on t
 from collections.abc import Callable
 from functools import partial
 
-from kvledger.background import WorkerThread
 from kvledger.disk.read_loop import compiled_reads
+from kvledger.runtime.background import WorkerThread
 from kvledger.tiers.watched import WatchedTier
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.loads import TierLoad

@@ -10,8 +10,8 @@ from functools import partial
 from mmap import PAGESIZE
 from typing import Any
 
-from kvledger.background import WorkerThread
 from kvledger.protocol import Kind, Result
+from kvledger.runtime.background import WorkerThread
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.staging import StagingArea

@@ -1,0 +1,234 @@
+"""Reads a trace as people have it: JSON lines or an array, gzipped or not, in any usual encoding, and perhaps cut off."""
+
+import functools
+import gzip
+import io
+import json
+import re
+import reprlib
+import zlib
+from collections.abc import Callable, Iterator
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+import xxhash
+
+from kvledger.errors import KvledgerError
+from kvledger.scheduler.record.format import MOST_TOKENS, Line
+
+LONGEST_LINE = 64 << 20
+_EXAMPLE = '{"timestamp": 0, "input_length": 600, "output_length": 20, "hash_ids": [0, 1]}'
+FORMAT = f"write one request on each line, such as {_EXAMPLE}"
+_REMEDIES = {
+    "timestamp": "give the arrival time as a number",
+    "delay": "give the pause before this turn as a number that is not negative",
+    "input_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "output_length": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "hash_ids": "give a list with a number or a name for each block",
+    "seq_len": f"give a whole number of tokens from 0 to {MOST_TOKENS}",
+    "chunk_size": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
+    "block_tokens": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
+}
+"""For the fields whose numbers may be written in any usual way."""
+_TEXT_FIELDS = ("text_input", "text", "texts", "turns", "messages", "payload", "prompt", "body")
+_BETWEEN = re.compile(r"(?:[\s,\[\]\ufeff\0\x1a]|(?:#|//).*)*+")
+"""What may stand between requests: the punctuation of a JSON array, comments, and the marks of joined files."""
+_NUMBER = re.compile(r"-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,2})?")
+_ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
+_decoder_of = functools.cache(msgspec.json.Decoder)
+
+Form = TypeVar("Form", bound=msgspec.Struct)
+
+
+class TraceError(KvledgerError, ValueError):
+    """`line` is 0 if the problem concerns the whole file."""
+
+    def __init__(self, path: Path, line: int, field: str, problem: str, remedy: str) -> None:
+        super().__init__(f"{path}{f', line {line}' if line else ''}: {field} {problem}; {remedy}")
+        self.line = line
+        self.field = field
+
+
+class Text(NamedTuple):
+    """One request, before it is parsed."""
+
+    path: Path
+    number: int
+    text: str
+
+    def parse(self, block_tokens: int | None = None) -> Line:
+        """`hash_ids` gets only the full blocks. `block_tokens` replaces the line's own value. Raises TraceError."""
+        line = self.decode(Line)
+        line.block_tokens = block_tokens or line.block_tokens
+        self.keep_full_blocks(line)
+        return line
+
+    def keep_full_blocks(self, line: Line) -> None:
+        """Also checks that the ids and the hit fit the prompt's length."""
+        if line.prefill is not None and line.prefill.hit > line.input_length:
+            problem = f"= {line.prefill.hit} exceeds input_length = {line.input_length}"
+            raise self.error("prefill.hit", problem, "fix or remove the line")
+        full, rest = divmod(line.input_length, line.block_tokens)
+        begun = full + bool(rest)
+        if len(line.hash_ids) not in (full, begun):
+            remedy = (
+                f"an input_length of {line.input_length} needs {begun}, one for each {line.block_tokens} tokens; "
+                "fix the line, or give `kvledger plan` the trace's --block-tokens"
+            )
+            raise self.error("hash_ids", f"has {len(line.hash_ids)} ids", remedy)
+        del line.hash_ids[full:]
+
+    def decode(self, form: type[Form]) -> Form:
+        try:
+            decoded: Form = _decoder_of(form).decode(self.text)
+        except (msgspec.DecodeError, RecursionError):
+            decoded = self._decode_leniently(form)
+        return decoded
+
+    def fields(self) -> dict[str, Any]:
+        """Without those that are null, which is how a table's export writes a missing value."""
+        try:
+            return {name: value for name, value in json.loads(self.text).items() if value is not None}
+        except (ValueError, RecursionError) as error:
+            raise self.not_json() from error
+
+    def _decode_leniently(self, form: type[Form]) -> Form:
+        given = self.fields()
+        fields = dict(given)
+        for name in _REMEDIES.keys() & given.keys():
+            value = given[name]
+            fields[name] = list(map(_id, value)) if isinstance(value, list) else _number(value)
+        try:
+            return msgspec.convert(fields, form, strict=False)
+        except msgspec.ValidationError as error:
+            for field in msgspec.structs.fields(form):
+                if field.required and field.name not in given:
+                    raise self._missing(field.name, given) from error
+            name = next((name for name in form.__struct_fields__ if f"`$.{name}" in str(error)), "request")
+            remedy = _REMEDIES.get(name, f"remove or fix this field ({error})")
+            raise self.error(name, f"is {reprlib.repr(given.get(name))}", remedy) from error
+
+    def _missing(self, name: str, given: dict[str, Any]) -> TraceError:
+        if name == "input_length" and given.keys() & _TEXT_FIELDS:
+            remedy = "send these prompts to an engine with a record_dir, and name that directory"
+            return self.error(name, "is missing, and a prompt's text cannot be read without its tokenizer", remedy)
+        return self.error(name, "is missing", FORMAT if name in Line.__struct_fields__ else "fix or remove the line")
+
+    def not_json(self) -> TraceError:
+        problem = f"{self.text[:40]!r} is no JSON object"
+        try:
+            _ANY_JSON.decode(self.text)
+        except (msgspec.DecodeError, RecursionError) as error:
+            problem += f" ({str(error).removeprefix('JSON is malformed: ')})"
+        return self.error("request", problem, FORMAT)
+
+    def error(self, field: str, problem: str, remedy: str) -> TraceError:
+        return TraceError(self.path, self.number, field, problem, remedy)
+
+
+def _number(value: Any) -> Any:
+    """5, 5.0 and "5" are read alike. Any other value stays as it is."""
+    if not isinstance(value, str | float) or not _NUMBER.fullmatch(str(value).strip()):
+        return value
+    number = Decimal(value)
+    return int(number) if number == int(number) else float(number)
+
+
+def _id(value: Any) -> Any:
+    value = _number(value)
+    is_name = isinstance(value, str | float) and value != ""
+    return xxhash.xxh3_64_intdigest(ascii(value).encode()) if is_name else value
+
+
+def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[Text]:
+    """The requests of a file. `advance` hears of the bytes that are read. Raises TraceError."""
+    pending: list[str] = []
+    first = length = depth = 0
+    for number, line in enumerate(_lines(path, warn, advance), 1):
+        if not pending and _is_one_object(line):
+            yield Text(path, number, line)
+            continue
+        if not pending:
+            line = line[_skip(line, 0) :]  # noqa: PLW2901
+            first, length, depth = number, 0, 0
+        elif line.startswith("{"):  # the next request begins, so the pending request has no end
+            raise Text(path, first, pending[0]).not_json()
+        pending.append(line)
+        length += len(line)
+        if length > LONGEST_LINE:
+            raise TraceError(path, first, "request", f"has more than {LONGEST_LINE >> 20} MiB", FORMAT)
+        depth += line.count("{") - line.count("}")
+        if depth <= 0 or len(pending) == 1:
+            whole, rest = _split(Text(path, first, "".join(pending)))
+            yield from whole
+            if rest.text and (depth <= 0 or not rest.text.startswith("{")):
+                raise rest.not_json()
+            pending = [rest.text] if rest.text else []
+    whole, rest = _split(Text(path, first, "".join(pending)))
+    yield from whole
+    if rest.text:
+        if not _is_cut_off(rest.text):
+            raise rest.not_json()
+        warn(f"{path}, line {rest.number}: the last request is cut off, and is left out")
+
+
+def _is_one_object(line: str) -> bool:
+    if not line.startswith("{"):
+        return False
+    if line.endswith("}\n") and line.rfind("{") == 0:
+        return True
+    try:
+        _ANY_JSON.decode(line)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
+
+
+def _skip(text: str, position: int) -> int:
+    gap = _BETWEEN.match(text, position)
+    return gap.end() if gap else position
+
+
+def _split(several: Text) -> tuple[list[Text], Text]:
+    """The whole objects at the beginning of the text, and the rest."""
+    path, number, text = several
+    decoder = json.JSONDecoder()
+    whole = []
+    begin = 0
+    while text.startswith("{", begin):
+        try:
+            _, end = decoder.raw_decode(text, begin)
+        except (ValueError, RecursionError):
+            break
+        whole.append(Text(path, number, text[begin:end]))
+        end = _skip(text, end)
+        number += text.count("\n", begin, end)
+        begin = end
+    return whole, Text(path, number, text[begin:])
+
+
+def _is_cut_off(text: str) -> bool:
+    """A wrong request in the middle of a file has further requests behind it."""
+    return text.count('"input_length"') + text.count('"seq_len"') <= 1
+
+
+def _lines(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[str]:
+    try:
+        with path.open("rb") as file:
+            source: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
+            # The fields that matter are ASCII, so another code page in a further field does no harm.
+            text = io.TextIOWrapper(source, json.detect_encoding(source.peek(4)[:4]), "replace")
+            told = 0
+            for count, line in enumerate(iter(lambda: text.readline(LONGEST_LINE + 1), "")):
+                yield line
+                if count % 1024 == 0 and file.seekable():
+                    advance(file.tell() - told)
+                    told = file.tell()
+            if file.seekable():
+                advance(file.tell() - told)
+    except EOFError:
+        warn(f"{path}: the packed file is cut off, so its last requests are missing")
+    except (OSError, zlib.error) as error:
+        raise TraceError(path, 0, "file", f"cannot be read ({error})", "check its name, or copy it again") from error

@@ -1,0 +1,461 @@
+"""Reads, writes and removes the files of a folder. `layout.py` says where they lie, and `candidates.py` which files go first.
+
+A file has exactly the bytes of its object, so the object's own checksum covers the file. The time of a file's last change is
+its last use.
+"""
+
+import contextlib
+import errno
+import fcntl
+import os
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+
+from kvledger.disk import earlier, layout, place
+from kvledger.disk.access import Access
+from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
+from kvledger.disk.distance import Call, Distance, Helpers
+from kvledger.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
+from kvledger.disk.limit import PAGE, Limit
+from kvledger.disk.locks import locked
+from kvledger.disk.read_loop import read_files
+from kvledger.disk.space import FULL
+from kvledger.errors import ConfigError
+from kvledger.keys import is_tenantless
+from kvledger.runtime.clock import real_time
+from kvledger.tier import Answer, Entry, Figures, Rows, Stored, Tier
+
+CLEAR_WAIT_S = 30.0
+TIDY_EVERY_S = 60.0
+ABANDONED_S = 600.0
+"""A file in `new` that has not changed for so long belongs to a writer that was killed."""
+_UNFINISHED = re.compile(r"[0-9a-f]{32}\.part")
+
+
+class _RefusedError(OSError):
+    """The file system itself has no room for a file."""
+
+
+class DiskTier(Tier):
+    """Thread-safe. Each method may raise OSError, and may hang as long as the disk does.
+
+    `size` is the setting `disk_size`, and replaces the folder's limit. `default_size` holds only if the folder has no limit.
+    """
+
+    name = "disk"
+    setting = "disk_dir"
+
+    def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:
+        self.root = root
+        self.place = str(root)
+        self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
+        self.distance = Distance(root)
+        self.given_size = size
+        self.default_size = default_size
+        self._volume: tuple[int, int] | None = None
+        self._top = str(root / TOP)
+        self._tidied_at = real_time()
+
+    @cached_property
+    def _access(self) -> Access:
+        return Access.of(self.root)
+
+    @cached_property
+    def _limit(self) -> Limit:
+        return Limit(self._top, self._access, self.given_size or self.default_size, self.distance)
+
+    def open(self) -> list[str]:
+        """Make the folder if need be, and set its limit. This looks at no object's file."""
+        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._volume = self._volume or self._identity()
+        self.is_writable = not self.is_read_only()
+        if not self.is_writable:
+            return []
+        self._make_folders()
+        self._limit.announce(self.given_size)
+        self._remove_unfinished()
+        return place.warnings(self.root)
+
+    def is_read_only(self) -> bool:
+        """Whether engines have used the folder, and this process may read it but not write it."""
+        return self._may(os.R_OK) and not self._may(os.W_OK)
+
+    def _may(self, mode: int) -> bool:
+        return os.access(f"{self._top}/usage", mode)
+
+    def _open_if_repaired(self) -> None:
+        if not self.is_writable and self._may(os.W_OK):
+            self.open()
+
+    def is_far(self) -> bool:
+        return self.distance.is_far()
+
+    def _identity(self) -> tuple[int, int]:
+        facts = self.root.stat()
+        return facts.st_dev, facts.st_ino
+
+    def _make_folders(self) -> None:
+        """Only in the directory that `open` has found. If a volume has gone, files must not fill the file system below it."""
+        if not os.path.isdir(self._top) and self._identity() != self._volume:
+            raise FileNotFoundError(
+                errno.ENOENT, "its volume is gone; mount it again, or restart the engine", self._top
+            )
+        for path in (self._top, f"{self._top}/{NEW}", f"{self._top}/{PREFIXES}"):
+            self._access.make_folder(path)
+
+    def figures(self) -> Figures:
+        return self._limit.figures()
+
+    def usage(self) -> tuple[int, int]:
+        """The bytes that the folder takes, and its limit."""
+        return self.figures()[:2]
+
+    def path(self, key: str) -> str:
+        """Raises ValueError if `key` is not the key of a KV block."""
+        return f"{self._top}/{layout.subfolder_of(key):02x}/{layout.file_name(key)}"
+
+    # -- reading ---------------------------------------------------------------
+
+    def has(self, key: str) -> bool:
+        return os.access(self.path(key), os.R_OK)
+
+    def has_each(self, keys: Sequence[str]) -> list[bool]:
+        self._open_if_repaired()  # the scheduler never calls `tidy`
+        return self.distance.each(self.has, keys, self._for_questions)
+
+    def size(self, key: str) -> int | None:
+        """None if there is no such file."""
+        try:
+            return os.lstat(self.path(key)).st_size
+        except FileNotFoundError:
+            return None
+
+    def touch(self, key: str, at_ns: int = 0) -> bool:
+        """Note a use, by default now. False if there is no such file."""
+        path, now = self.path(key), at_ns or time.time_ns()
+        try:
+            try:
+                os.utime(path, ns=(now, now))  # the kernel's own time is too coarse to order the blocks of a prompt
+            except PermissionError:  # only a file's owner may name a time
+                os.utime(path)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
+        return self.distance.each(lambda use: self.touch(*use), list(zip(keys, times_ns, strict=False)))
+
+    def supersede(self, key: str) -> bool:
+        """Let this file age faster, until it is used again. False if that has changed nothing."""
+        where = self.path(key), layout.subfolder_of(key)
+        file = Candidate.at(*where)
+        if file is None or file.is_superseded:
+            return False
+        try:
+            os.utime(file.path, ns=(SUPERSEDED_NS, file.used_ns))
+        except (FileNotFoundError, PermissionError):  # only a file's owner may name a time
+            return False
+        file = Candidate.at(*where)  # the file system may keep no access time
+        if file is None or not file.is_superseded:
+            return False
+        self._limit.candidates.add_superseded([file])
+        return True
+
+    def demote(self, keys: Sequence[str]) -> int:
+        changed = sum(self.distance.each(self.supersede, keys))
+        self._limit.evict_superseded()
+        return changed
+
+    def read_into(self, key: str, row: memoryview) -> int:
+        """Read as much of the file as fits. Returns the file's size. Raises FileNotFoundError.
+
+        The read bypasses the page cache if the row begins at a page, and has room for the file's last page.
+        """
+        file = os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW)
+        try:
+            return read_file(file, row)
+        finally:
+            os.close(file)
+
+    def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
+        """One call reads the leading files (`read_loop.py`). A distant folder gains more from many calls in flight."""
+
+        def read_one(number: int) -> Answer:
+            try:
+                return self.read_into(keys[number], rows.row(number))
+            except OSError as error:
+                return error
+
+        leading = []
+        if len(keys) > 1 and rows.size % PAGE and not rows.pitch % PAGE and self.distance.in_flight(Call.READ) == 1:
+            paths = [self.path(key) for key in keys]
+            addresses = range(rows.address(0), rows.address(0) + len(rows.memory), rows.pitch)
+            leading = self.distance.timed(lambda: read_files(paths, addresses), Call.READ, rows.size, len(keys))
+        return [*leading, *self.distance.each(read_one, range(len(leading), len(keys)), kind=Call.READ, size=rows.size)]
+
+    def entries(self) -> Iterator[Entry]:
+        """All objects. This looks at every file."""
+        prefixes: dict[str, str] = {}
+        for subfolder in range(SUBFOLDERS):
+            for file in layout.files_in(self._top, subfolder):
+                try:
+                    facts = file.stat(follow_symlinks=False)
+                except FileNotFoundError:  # another process has just deleted the file
+                    continue
+                yield Entry(layout.key_of(file.name, self._top, prefixes), facts.st_size, facts.st_mtime)
+
+    # -- writing ---------------------------------------------------------------
+
+    def write(self, key: str, row: memoryview, size: int, *, durable: bool = False) -> None:
+        """Store the first `size` bytes of the row; see `write_all`."""
+        self.write_all([Stored(key, row, size)], durable=durable)
+
+    def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:
+        """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
+        there = self.distance.each(lambda one: self.size(one.key) == one.size and self.touch(one.key), objects)
+        new = [one for one, is_there in zip(objects, there, strict=True) if not is_there]
+        if any(is_tenantless(one.key) for one in new):
+            self._list_earlier_files()
+        if new:
+            self.write_all(new, durable=durable)
+        return new
+
+    def _list_earlier_files(self) -> None:
+        """Write the list of `earlier.py`, unless it exists. The default tenant does this before its first file."""
+        path = f"{self._top}/{EARLIER}"
+        if os.access(path, os.F_OK):
+            return
+        self._make_folders()
+        digests = self._tenantless_files()
+        if not os.access(path, os.F_OK):  # otherwise another writer was faster, and `digests` may have its new files
+            self._publish_earlier(digests)
+
+    def _tenantless_files(self) -> earlier.Digests:
+        def in_subfolder(subfolder: int) -> earlier.Digests:
+            with contextlib.suppress(PermissionError):  # such a subfolder must not stop all writes
+                names = [file.name for file in layout.files_in(self._top, subfolder)]
+                return earlier.Digests.of(filter(is_tenantless, names))
+            return earlier.Digests.of(())
+
+        return earlier.Digests.union(self.distance.each(in_subfolder, range(SUBFOLDERS)))
+
+    def _publish_earlier(self, digests: earlier.Digests) -> None:
+        path, data = f"{self._top}/{EARLIER}", bytearray(digests.to_bytes())
+        if data:
+            self._publish(path, memoryview(data), len(data), durable=True)
+        else:  # an empty file is whole at once
+            os.close(self._access.open_or_create(path, os.O_RDWR | os.O_TRUNC))
+
+    def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
+        """Each file appears whole or not at all. The files share the calls for their room.
+
+        After a power cut a file may be torn, which the object's checksum shows. An object without one must be `durable`.
+        """
+        left, may_repeat = list(files), True
+        while left:
+            try:
+                self._write_first(left, durable=durable)
+                may_repeat = True
+            except FileNotFoundError:  # somebody has emptied `disk_dir`
+                if not may_repeat:
+                    raise
+                self._make_folders()
+                may_repeat = False
+            except _RefusedError:
+                if not (may_repeat and self._limit.lower()):
+                    raise
+                may_repeat = False
+
+    def _write_first(self, left: list[Stored], *, durable: bool) -> None:
+        """Write as many files as get room at once, and take them out of `left`."""
+        places = [(layout.subfolder_of(file.key), file.size) for file in left]
+        reserved = range(self._limit.reserve(places))
+        written = set()
+
+        def publish(index: int) -> None:
+            key, row, size = left[index]
+            self._publish(self.path(key), row, size, durable=durable)
+            written.add(index)
+            if self.distance.is_far():  # otherwise CephFS makes another client wait up to 5 s for the renamed file
+                self.touch(key)
+
+        try:
+            for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
+                self._note_prefix(cache_prefix)
+            self.distance.each(publish, reserved, kind=Call.WRITE, size=max(size for _, size in places))
+        except OSError as error:
+            self._limit.release([places[index] for index in reserved if index not in written])
+            if error.errno in FULL:
+                raise _RefusedError(error.errno, f"{error.strerror}; free some space, or raise the quota") from error
+            raise
+        finally:
+            left[:] = [file for index, file in enumerate(left) if index not in written]
+
+    def _note_prefix(self, cache_prefix: str) -> None:
+        path = f"{self._top}/{PREFIXES}/{layout.digest(cache_prefix)}"
+        if not os.access(path, os.F_OK):
+            text = cache_prefix.encode(errors="surrogatepass")
+            self._publish(path, memoryview(text), len(text), durable=True)
+
+    def _publish(self, path: str, row: memoryview, size: int, *, durable: bool) -> None:
+        unfinished = f"{self._top}/{NEW}/{uuid.uuid4().hex}.part"
+        file = self._access.create(unfinished, os.O_WRONLY)
+        try:
+            try:
+                fill_file(file, row, size)
+                if durable:
+                    os.fdatasync(file)
+            finally:
+                os.close(file)
+            try:
+                os.rename(unfinished, path)
+            except FileNotFoundError:
+                self._access.make_folder(os.path.dirname(path))
+                os.rename(unfinished, path)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.unlink(unfinished)
+            raise
+
+    def tidy(self) -> None:
+        """Remove what killed writers have left, and correct some counters. A writer calls this often; it acts once a minute."""
+        self._open_if_repaired()
+        if self.is_writable and real_time() >= self._tidied_at + TIDY_EVERY_S:
+            self._tidied_at = real_time()
+            self._limit.correct()
+            self._remove_unfinished()
+
+    def _remove_unfinished(self) -> None:
+        now = os.stat(f"{self._top}/usage").st_mtime  # just written, so this is the file server's clock
+        with os.scandir(f"{self._top}/{NEW}") as files:
+            for file in files:
+                with contextlib.suppress(FileNotFoundError):
+                    if _UNFINISHED.fullmatch(file.name) and abs(now - file.stat().st_mtime) > ABANDONED_S:
+                        os.unlink(file.path)
+
+    # -- removing --------------------------------------------------------------
+
+    def remove(self, key: str) -> bool:
+        """False if there is no such file."""
+        path = self.path(key)
+        try:
+            size = os.lstat(path).st_size
+            if not self.is_writable:
+                raise OSError(errno.EROFS, "the disk tier is read-only", path)
+            os.unlink(path)
+        except FileNotFoundError:
+            return False
+        self._limit.release([(layout.subfolder_of(key), size)])
+        return True
+
+    def clear(self, prefix: str) -> int:
+        """Remove the objects whose keys begin with `prefix`, and return their number. Call this within `clearing`."""
+        return self._clear(lambda key: key.startswith(prefix))
+
+    def _clear(self, is_chosen: Callable[[str], bool]) -> int:
+        prefixes: dict[str, str] = {}
+        removed = 0
+        for subfolder in range(SUBFOLDERS):
+            files = layout.files_in(self._top, subfolder)
+            paths = [file.path for file in files if is_chosen(layout.key_of(file.name, self._top, prefixes))]
+            self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
+            if paths:
+                self._limit.correct([subfolder])
+            removed += len(paths)
+        return removed
+
+    def unlist_absent_files(self) -> None:
+        """Take cleared and evicted files off the list of `earlier.py`. Call this within `clearing`.
+
+        A later file with such a name is then the default tenant's alone.
+        """
+        if listed := earlier.read(self._top):
+            self._publish_earlier(listed & self._tenantless_files())
+
+    @contextmanager
+    def clearing(self) -> Iterator[bool]:
+        """Nobody copies between memory and folder meanwhile, so no copy brings a removed object back. Raises TimeoutError.
+
+        The first lock keeps new copies from starting. Without it, a busy fleet would never let go of the second lock.
+        """
+        if not os.path.isdir(self._top):  # the root may be the mount point of an absent volume, so it gets no lock file
+            yield True
+            if os.path.isdir(self._top):
+                remedy = (
+                    "an engine began to use this disk tier during the clear, so objects may be back; clear once more"
+                )
+                raise ConfigError("disk_dir", str(self.root), remedy)
+            return
+        with (
+            locked(f"{self._top}/clear.lock", self._access, CLEAR_WAIT_S) as lock,
+            locked(f"{self._top}/copy.lock", self._access, CLEAR_WAIT_S),
+        ):
+            os.pwrite(lock, uuid.uuid4().hex.encode(), 0)
+            yield True
+
+    def last_clear(self) -> bytes:
+        try:
+            return Path(self._top, "clear.lock").read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    @contextmanager
+    def copying(self) -> Iterator[bool]:
+        """Whether the caller may copy objects between memory and folder. A copy must read and write within this block."""
+        if not self.is_writable and not os.path.exists(f"{self._top}/copy.lock"):
+            yield True  # the folder was shipped without its lock files, and no writer has used it since
+            return
+        with contextlib.ExitStack() as held:
+            allowed = False
+            if not os.path.isdir(self._top):
+                self._make_folders()
+            with contextlib.suppress(TimeoutError), locked(f"{self._top}/clear.lock", self._access, 0, shared=True):
+                held.enter_context(locked(f"{self._top}/copy.lock", self._access, 0, shared=True))
+                allowed = True
+            yield allowed
+
+
+def read_file(file: int, row: memoryview) -> int:
+    """See `DiskTier.read_into`."""
+    done = _direct(file, os.preadv, row[: len(row) - len(row) % PAGE])
+    if done % PAGE:  # only the file's end cuts a page, so the usual read needs no further call
+        return done
+    size = os.fstat(file).st_size
+    wanted = min(size, len(row))
+    _use_page_cache(file)
+    while done < wanted:
+        if not (more := os.preadv(file, [row[done:wanted]], done)):
+            return done  # somebody has cut the file meanwhile
+        done += more
+    return size
+
+
+def fill_file(file: int, row: memoryview, size: int) -> None:
+    pages = size + -size % PAGE
+    done = _direct(file, os.pwritev, row[:pages]) if pages <= len(row) else 0
+    if done > size:
+        os.ftruncate(file, size)
+    while done < size:
+        _use_page_cache(file)
+        done += os.pwritev(file, [row[done:size]], done)
+
+
+def _direct(file: int, move: Callable[[int, list[memoryview], int], int], pages: memoryview) -> int:
+    """Read or write whole pages past the page cache. Returns how many bytes were moved; the caller moves the rest."""
+    try:
+        fcntl.fcntl(file, fcntl.F_SETFL, os.O_DIRECT)
+        return move(file, [pages], 0)
+    except OSError as error:
+        # The file system has no O_DIRECT, the memory does not begin at a page, or the kernel cannot pin this memory.
+        if error.errno not in (errno.EINVAL, errno.EFAULT, errno.EOPNOTSUPP):
+            raise
+        return 0
+
+
+def _use_page_cache(file: int) -> None:
+    fcntl.fcntl(file, fcntl.F_SETFL, 0)
