@@ -58,7 +58,9 @@ def parse() -> argparse.Namespace:
     add("--json", type=Path, metavar="FILE", help="write the figures there, as one JSON object")
     options = parser.parse_args()
     if options.connector and ":" not in options.connector:
-        parser.error("--connector wants MODULE:CLASS, for example tests.twins.early_release:EarlyReleaseConnector")
+        parser.error(
+            "--connector wants MODULE:CLASS, for example tests.formal.twins.early_release:EarlyReleaseConnector"
+        )
     if options.store_delay < 0:
         parser.error(f"--store-delay wants a number of milliseconds, not {options.store_delay}")
     if options.tp < 1:

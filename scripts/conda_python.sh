@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs kvledger and vLLM for CPU on conda-forge's Python, and prints the path of that Python. About 3 GB, in .cache.
-# Usage: scripts/conda_python.sh     (tests/e2e/test_conda_python.py runs it)
+# Usage: scripts/conda_python.sh     (tests/real/e2e/test_conda_python.py runs it)
 # Needs: micromamba, and the environment of scripts/setup.sh.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"

@@ -30,11 +30,11 @@ fi
 if [ "$*" = --set-up ]; then exit; fi
 
 # Files among the arguments take the place of the usual ones.
-# Without a GPU, tests/runner has an emulated device of its own, and runs with the newest vLLM.
-tests=(tests/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_rank_side.py ${WITH_CUDA:+tests/runner}
+# Without a GPU, tests/real/runner has an emulated device of its own, and runs with the newest vLLM.
+tests=(tests/real/gpu tests/unit/worker/memory/test_layout.py tests/integration/test_rank_side.py ${WITH_CUDA:+tests/real/runner}
     -k "gpu or cuda or runner")
 for argument; do
     if [[ $argument == *tests/* && -e ${argument%%::*} ]]; then tests=(); fi
 done
 # CUDA does not survive a fork.
-exec "$python" -m pytest -q -p no:tests.plugins.forks "${device[@]}" "${tests[@]}" "$@"
+exec "$python" -m pytest -q -p no:tests.support.plugins.forks "${device[@]}" "${tests[@]}" "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Mutation testing of what decides (impl/kvledger/protocol and more, tests/mutation/workspace.toml): every small change of the
-# code is noticed by a unit test, or explained in tests/mutation/survivors.toml. See tests/mutation/README.md.
+# Mutation testing of what decides (impl/kvledger/protocol and more, tests/formal/mutation/workspace.toml): every small change of the
+# code is noticed by a unit test, or explained in tests/formal/mutation/survivors.toml. See tests/formal/mutation/README.md.
 # Usage: scripts/mutation.sh [--only GLOB…] [--again] [--jobs N] [--json FILE]
 # Needs: `./dev setup` and a package index. mutmut has an environment of its own (.cache/mutation/venv), which finds torch in .venv.
 set -euo pipefail
@@ -22,4 +22,4 @@ fi
 # appended to the path, so that the tools above come first
 "$VENV/bin/python" -c 'import sysconfig; print(sysconfig.get_path("purelib"))' >"$(echo "$HOME_OF_IT"/venv/lib/python3*/site-packages)/project.pth"
 cd "$ROOT"
-exec "$HOME_OF_IT/venv/bin/python" -m tests.mutation.run "$@"
+exec "$HOME_OF_IT/venv/bin/python" -m tests.formal.mutation.run "$@"

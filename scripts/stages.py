@@ -33,7 +33,7 @@ NEWEST_PYTHON = Stage(
         "tests/integration/test_local_store.py",
         "tests/integration/test_metrics.py",
         "tests/integration/test_shared_memory.py",
-        "tests/e2e/test_restart.py",
+        "tests/real/e2e/test_restart.py",
     ),
 )
 IN_VENV = "not gpu and not published and not release"
@@ -52,7 +52,9 @@ def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
 def fleet_on_newest_mooncake(*choice: str) -> Stage:
     """The stages of the newest vLLM play the same fleet on the Mooncake in .venv."""
     using = ("--vllm", NEWEST, "--mooncake", MOONCAKE)
-    return Stage(f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, *using), (*choice, "tests/differential/test_fleets.py"))
+    return Stage(
+        f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, *using), (*choice, "tests/simulated/differential/test_fleets.py")
+    )
 
 
 def quick() -> Lanes:
@@ -61,7 +63,7 @@ def quick() -> Lanes:
         [
             LINT,
             Stage("the small model (TLC)", (*MODELS, "MC")),
-            Stage("the order of CUDA copies", ("scripts/cuda.sh",), ("tests/gpu/test_order.py",)),
+            Stage("the order of CUDA copies", ("scripts/cuda.sh",), ("tests/real/gpu/test_order.py",)),
         ],
     ]
 
@@ -71,12 +73,14 @@ def changed(base: str, files: Collection[str]) -> Lanes:
         return selection.is_concerned(folder, files, is_long=is_long)
 
     needs_newest = (
-        concerns("tests/published/") or concerns("tests/differential/") or concerns("tests/runner/", is_long=False)
+        concerns("tests/simulated/published/")
+        or concerns("tests/simulated/differential/")
+        or concerns("tests/real/runner/", is_long=False)
     )
     more = [
-        (ALL_MODELS, concerns("tests/proof/")),
+        (ALL_MODELS, concerns("tests/formal/proof/")),
         (on_vllm(NEWEST, "--since", base), needs_newest),
-        (ALL_CUDA, concerns("tests/gpu/")),
+        (ALL_CUDA, concerns("tests/real/gpu/")),
     ]
     return [
         [PROGRAMS, pytest("the tests that the change concerns", "--since", base, marker="not gpu and not published")],
@@ -92,7 +96,7 @@ def each_change() -> Lanes:
             on_vllm(NEWEST, "--ci"),
             fleet_on_newest_mooncake("--ci"),
             Stage("the core models (TLC)", (*MODELS, "--ci")),
-            Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/gpu/test_connector.py",)),
+            Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/real/gpu/test_connector.py",)),
         ],
     ]
 
@@ -115,7 +119,7 @@ def nightly() -> Lanes:
     return [
         [
             PROGRAMS,
-            pytest("the short tests under pauses", "--ci", using=("-p", "tests.plugins.pauses")),
+            pytest("the short tests under pauses", "--ci", using=("-p", "tests.support.plugins.pauses")),
             pytest("the long tests", "--long", marker=f"{IN_VENV} and not e2e", jobs=3),
             pytest("real engines", "--long", marker="e2e and not release", jobs=1),
             pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),

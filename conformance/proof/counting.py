@@ -2,7 +2,7 @@
 
 A set is counted as a function of the names bound around it, beside its membership predicate. The rules speak of one set; of
 two (equal, or they differ somewhere; if there only, by one); and of three (one falls into two others). Witnesses ("somewhere")
-are Skolem functions. `tests/proof/test_counting.py` checks every rule against all sets over three elements.
+are Skolem functions. `tests/formal/proof/test_counting.py` checks every rule against all sets over three elements.
 """
 
 import itertools

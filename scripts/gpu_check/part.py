@@ -13,8 +13,8 @@ from scripts.gpu_check.figures import emit
 from scripts.gpu_check.ranks import why_not
 from scripts.gpu_check.run import NO_DEVICE
 
-TESTS = ("tests/gpu", "tests/unit/worker/memory/test_layout.py", "tests/integration/test_rank_side.py")
-NEEDS_VLLM = "tests/gpu/test_connector.py"
+TESTS = ("tests/real/gpu", "tests/unit/worker/memory/test_layout.py", "tests/integration/test_rank_side.py")
+NEEDS_VLLM = "tests/real/gpu/test_connector.py"
 
 
 class Outcomes:

@@ -6,7 +6,7 @@
    name means, no engine gets KV of other weights.  Weights are named like their version.
 
    A digest can show that the model has changed, but not that it is unchanged: code can *steer* the model, for example through
-   a global variable.  tests/model/test_epochs.py runs scheduler/epochs.py along every edge.                                    *)
+   a global variable.  tests/formal/model/test_epochs.py runs scheduler/epochs.py along every edge.                                    *)
 EXTENDS Naturals
 VARIABLES fixed,    \* the setting fixed_weights
           run,      \* the setting training_run is given

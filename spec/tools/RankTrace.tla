@@ -1,5 +1,5 @@
 ------------------------------ MODULE RankTrace ------------------------------
-(* Checks recordings of a rank's real threads (tests/schedules) against RankTransfers.
+(* Checks recordings of a rank's real threads (tests/formal/schedules) against RankTransfers.
 
    RankTraceData defines Recordings, a sequence of recordings.  A recording is a sequence of events, and an event is the name of
    an action with its arguments.  Loads have odd numbers.  TLC prints how far the model follows each recording.             *)

@@ -19,7 +19,7 @@ from kvledger_conformance.properties import PROPERTIES
 from kvledger_conformance.suite import driver, loading, runner, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
-from tests.twins.edits import Edit
+from tests.formal.twins.edits import Edit
 
 RECALL = "a prompt is computed, forgotten and asked for again"
 NEVER_RESUMES = "a preempted request never resumes"

@@ -15,7 +15,7 @@ from kvledger_conformance.suite import machines, runner, workloads
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
-from tests.twins.shares_as_copies import put_back
+from tests.formal.twins.shares_as_copies import put_back
 
 ATTENTION = 2
 """The first seed whose batch draws plain attention, see `workloads.TURNS`."""

@@ -34,7 +34,7 @@ MEMORY_BYTES = 16 << 20
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
-    """The lease is short, because some tests wait for its end. But a load must outlive `tests.plugins.pauses`."""
+    """The lease is short, because some tests wait for its end. But a load must outlive `tests.support.plugins.pauses`."""
     with (
         running_master(tmp_path_factory.mktemp("master"), "--default_kv_lease_ttl=3s") as master,
         clients.shared(master),

@@ -16,10 +16,10 @@ from kvledger.keys import parse_key
 from kvledger.protocol import StepPlan
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.suite.properties import Violation
+from tests.formal.twins.shares_as_copies import put_back
 from tests.support.earlier import unpack
 from tests.support.live import live_engine
 from tests.support.releases import until
-from tests.twins.shares_as_copies import put_back
 
 PROMPT = list(range(100, 117))
 HYBRID = {"windows": (None, STATE), "ranks": 4, "heads": 2}

@@ -13,7 +13,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger_conformance.engine import compat
-from tests.published.recipes import STORE_RECIPES
+from tests.simulated.published.recipes import STORE_RECIPES
 from tests.support.stores import put_bytes
 
 NEED_A_POLICY = [

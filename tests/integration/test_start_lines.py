@@ -1,4 +1,7 @@
-"""The scheduler and the ranks of one server log each line of their start once. tests/e2e/test_restart.py has real processes."""
+"""The scheduler and the ranks of one server log each line of their start once.
+
+tests/real/e2e/test_restart.py has real processes.
+"""
 
 import logging
 from collections import Counter

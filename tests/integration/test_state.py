@@ -1,4 +1,4 @@
-"""What `snapshot()`, the gauge and the start line say of an engine's cache. tests/e2e/test_alerts.py goes on to the alerts."""
+"""What `snapshot()`, the gauge and the start line say of an engine's cache. tests/real/e2e/test_alerts.py goes on to the alerts."""
 
 import json
 import logging

@@ -1,6 +1,6 @@
 """Contract H-26: a rank waits for its device after a sleep and after a failed step.
 
-The emulated GPU of `tests/runner` neither sleeps nor loses a peer, so this test reads the source of the installed vLLM.
+The emulated GPU of `tests/real/runner` neither sleeps nor loses a peer, so this test reads the source of the installed vLLM.
 """
 
 import ast

@@ -84,7 +84,10 @@ def test_tokens_of_a_failed_load_do_not_count_as_cached(engines):
 
 
 class NoRanks:
-    """vLLM's executor. The harness's ranks have no model, so a call ends here. `tests/e2e/test_changed_engine.py` has a model."""
+    """vLLM's executor.
+
+    The harness's ranks have no model, so a call ends here. `tests/real/e2e/test_changed_engine.py` has a model.
+    """
 
     add_lora, remove_lora = Executor.add_lora, Executor.remove_lora
 

@@ -1,4 +1,5 @@
-"""The hazards of the model `WriteBack`, on vLLM's real scheduler and a real store. tests/twins/write_back.toml has the twins.
+"""The hazards of the model `WriteBack`, on vLLM's real scheduler and a real store. tests/formal/twins/write_back.toml
+has the twins.
 
 The cache has 32 blocks. A document fills one half, and a request for the other half pushes the document's end into the margin.
 """

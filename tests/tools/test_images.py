@@ -1,4 +1,4 @@
-"""The parts of the container images that can be tested without a build. tests/e2e/test_image.py builds and runs an image."""
+"""The parts of the container images that can be tested without a build. tests/real/e2e/test_image.py builds and runs an image."""
 
 import importlib.metadata
 import os

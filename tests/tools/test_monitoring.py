@@ -1,7 +1,7 @@
 """Dashboard, alerts and pages name only metrics that exist, and each alert is explained.
 
 What exists is what vLLM's own logger registers, with kvledger as its connector. Whether the expressions are right,
-Prometheus' own promtool says. tests/e2e/test_alerts.py fires each alert with a real fault; this file has the cases that need
+Prometheus' own promtool says. tests/real/e2e/test_alerts.py fires each alert with a real fault; this file has the cases that need
 hours of history or an engine of an earlier release.
 """
 

@@ -29,7 +29,9 @@ class Project:
     def __init__(self, root, capfd):
         self.root, self._capfd = root, capfd
         self.results = Results(root / "results.jsonl")
-        (root / "pytest.ini").write_text("[pytest]\naddopts = -p tests.plugins.forks -p tests.plugins.outcomes\n")
+        (root / "pytest.ini").write_text(
+            "[pytest]\naddopts = -p tests.support.plugins.forks -p tests.support.plugins.outcomes\n"
+        )
         variables = ("PYTEST_DISABLE_PLUGIN_AUTOLOAD=1", f"PYTHONPATH={ROOT}")
         command = ("env", "-C", str(root), *variables, sys.executable, "-m", "pytest", f"--basetemp={root / 'temp'}")
         self.stage = Stage("tests", command, ("tests",))
@@ -77,7 +79,7 @@ def test_a_second_run_must_pass_and_later_stages_run_anyway(project, second):
 @pytest.mark.parametrize(
     ("file", "text"),
     [
-        ("refinement/test_a.py", FAILS_ONCE),
+        ("formal/refinement/test_a.py", FAILS_ONCE),
         ("test_a.py", FAILS_ONCE.replace("by chance", "wrong KV: turn 2")),
         ("test_a.py", "def same_block(): return runs('it') > 1\ndef test_it(): assert same_block()"),
         ("test_a.py", "def check():\n poisoned = runs('it') < 2\n assert not poisoned\ndef test_it(): check()"),

@@ -68,8 +68,8 @@ def test_a_commit_with_an_edited_or_new_file_is_dirty(tmp_path):
     [
         ("tests/integration/test_hits.py::test_x", False, False),
         ("tests/integration/test_hits.py::test_x", True, True),
-        ("tests/e2e/test_served.py::test_x", False, True),
-        ("tests/e2e/test_restart.py::test_x", False, False),
+        ("tests/real/e2e/test_served.py::test_x", False, True),
+        ("tests/real/e2e/test_restart.py::test_x", False, False),
     ],
 )
 def test_which_tests_are_long(name, deep, long):
@@ -77,7 +77,7 @@ def test_which_tests_are_long(name, deep, long):
 
 
 SHORT = {"unit": "unit/test_keys.py", "integration": "integration/test_hits.py", "tools": "tools/test_images.py"}
-LONG = {"chart": "tools/test_chart.py", "tours": "refinement/test_tours.py", "served": "e2e/test_served.py"}
+LONG = {"chart": "tools/test_chart.py", "tours": "formal/refinement/test_tours.py", "served": "real/e2e/test_served.py"}
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ LONG = {"chart": "tools/test_chart.py", "tours": "refinement/test_tours.py", "se
         ("spec/MC.cfg", {"tours"}),
         ("deploy/compose.yaml", {"tools", "chart"}),
         ("tests/integration/test_hits.py", {"integration"}),
-        ("tests/e2e/test_served.py", {"served"}),
+        ("tests/real/e2e/test_served.py", {"served"}),
         ("docs/guides/storage.md", set()),
     ],
 )
@@ -130,11 +130,11 @@ def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
 
 def test_each_change_runs_each_link_of_the_chain_without_a_second_run():
     assert {"MC", "MCHazards", "no-pins"} <= {check.name for check in main.read(["--ci"])[1]}
-    for file in ("proof/test_prove.py", "refinement/test_single_slices.py", "gpu/test_connector.py"):
+    for file in ("formal/proof/test_prove.py", "formal/refinement/test_single_slices.py", "real/gpu/test_connector.py"):
         assert not selection.is_long(f"tests/{file}::test_x", deep=False)
         assert selection.is_in(CHECKS["no_second_run"], f"tests/{file}::test_x")
     commands = [(*stage.command, *stage.tests) for stage in flat(stages.each_change()).values()]
-    assert ("scripts/cuda.sh", "tests/gpu/test_connector.py") in commands
+    assert ("scripts/cuda.sh", "tests/real/gpu/test_connector.py") in commands
     assert (*stages.MODELS, "--ci") in commands
 
 

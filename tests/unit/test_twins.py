@@ -11,13 +11,13 @@ from conformance.refinement.twins.patches import PATCHES
 from conformance.refinement.twins.table import TWINS
 from conformance.tla import configurations
 from kvledger.scheduler.lookup.questions import leading
-from tests.twins import put_back
-from tests.twins.edits import Edit, edits_of
-from tests.twins.plugin import objection, with_twin
-from tests.twins.tables import ENTRIES, TABLES, read_tables
+from tests.formal.twins import put_back
+from tests.formal.twins.edits import Edit, edits_of
+from tests.formal.twins.plugin import objection, with_twin
+from tests.formal.twins.tables import ENTRIES, TABLES, read_tables
 
 ROOT = Path(__file__).parents[2]
-WITH_SCHEDULES = read_tables(*TABLES, ROOT / "tests/schedules/wrong.toml")
+WITH_SCHEDULES = read_tables(*TABLES, ROOT / "tests/formal/schedules/wrong.toml")
 EDITED = {name: entry for name, entry in WITH_SCHEDULES.items() if "function" in entry}
 PATCHED = {mutant for twin in TWINS for mutant in twin.mutant} | LEDGER_PATCHES.keys()
 TWINNED = EDITED.keys() | PATCHED
@@ -28,7 +28,9 @@ LEADING = "scheduler.lookup.questions:leading"
 
 def test_each_mutant_of_a_safety_property_has_a_twin_or_a_reason():
     of_safety = {name for name, broken in MUTANTS.items() if not configurations.is_liveness(broken)}
-    assert sorted(of_safety - TWINNED - EXPLAINED) == [], "add these mutants to a table; see tests/twins/README.md"
+    assert sorted(of_safety - TWINNED - EXPLAINED) == [], (
+        "add these mutants to a table; see tests/formal/twins/README.md"
+    )
 
 
 def test_no_reason_is_outdated():
@@ -58,7 +60,7 @@ def test_each_patch_finds_the_names_that_it_replaces():
 
 def test_the_test_of_each_twin_exists(pytestconfig):
     """The plugin checks the test's parameters."""
-    assert pytestconfig.pluginmanager.has_plugin("tests.twins.plugin")
+    assert pytestconfig.pluginmanager.has_plugin("tests.formal.twins.plugin")
     for name in ENTRIES.keys() - EXPLAINED:
         file, function, *_ = re.split(r"::|\[", ENTRIES[name]["test"])
         assert f"\ndef {function}(" in (ROOT / file).read_text(encoding="utf-8"), name

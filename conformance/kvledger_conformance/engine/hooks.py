@@ -81,7 +81,10 @@ def _runs_a_draft(config: Any) -> bool:
 
 
 class RunnerHooks(Hooks):
-    """The hooks of one rank, called by vLLM's `ActiveKVConnector`. `tests/runner` compares their order with the real runner's."""
+    """The hooks of one rank, called by vLLM's `ActiveKVConnector`.
+
+    `tests/real/runner` compares their order with the real runner's.
+    """
 
     def __init__(self, connector: Any, config: Any, caches: dict[str, Any]) -> None:
         from vllm.v1.worker.gpu import kv_connector

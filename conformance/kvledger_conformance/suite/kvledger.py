@@ -32,7 +32,7 @@ def in_plain_sight() -> Iterator[None]:
     """Lets the suite see two things that it would miss.
 
     kvledger only logs an error in its hints, counters and lookups; here the error raises. And the suite can hold only copies
-    that PyTorch makes, so blocks are copied as on a GPU. The project's `tests/schedules` cover the copy loop of a CPU.
+    that PyTorch makes, so blocks are copied as on a GPU. The project's `tests/formal/schedules` cover the copy loop of a CPU.
     """
     with mock.patch.object(Faults, "contained", nullcontext), mock.patch.object(OnePass, "reaches_blocks", new=False):
         yield

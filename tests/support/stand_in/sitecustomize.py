@@ -18,8 +18,8 @@ MODULES = (
     "harness.engine",
     "harness.chaos_engine",
     "vllm.",
-    "tests.e2e.",
-    "tests.runner.engine",
+    "tests.real.e2e.",
+    "tests.real.runner.engine",
 )
 """The beginnings of the modules that run an engine. vLLM starts its other processes through `multiprocessing`."""
 

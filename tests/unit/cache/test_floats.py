@@ -1,4 +1,4 @@
-"""Which of vLLM's specs promise plain, written floats. `tests/published` asks the same of each published model."""
+"""Which of vLLM's specs promise plain, written floats. `tests/simulated/published` asks the same of each published model."""
 
 from types import SimpleNamespace
 from unittest import mock

@@ -213,6 +213,6 @@ def test_the_cache_type_of_a_draft_counts_if_it_is_another(on):
 
 
 def test_vllm_still_chooses_the_writer_of_nvfp4_as_kvledger_assumes():
-    """FlashInfer cannot be imported here. `tests/published` builds this backend on simulated devices."""
+    """FlashInfer cannot be imported here. `tests/simulated/published` builds this backend on simulated devices."""
     source = (vllm_source.VLLM / "v1/attention/backends/flashinfer.py").read_text(encoding="utf-8")
     assert "is_device_capability_family(f) for f in (80, 90, 120)" in source

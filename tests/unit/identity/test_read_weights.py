@@ -1,4 +1,4 @@
-"""What a reading of a rank covers, and when the rank refuses it. tests/e2e/test_rank_weights.py has real models."""
+"""What a reading of a rank covers, and when the rank refuses it. tests/real/e2e/test_rank_weights.py has real models."""
 
 import dataclasses
 import functools

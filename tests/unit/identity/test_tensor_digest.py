@@ -1,4 +1,4 @@
-"""Digests of tensors. The device's code runs on CPU tensors here, and on a GPU in tests/gpu/test_device_digest.py."""
+"""Digests of tensors. The device's code runs on CPU tensors here, and on a GPU in tests/real/gpu/test_device_digest.py."""
 
 import hashlib
 import itertools

@@ -1,4 +1,4 @@
-"""Which block the check of copies samples. `tests/model/test_copies.py` compares its decisions with the model."""
+"""Which block the check of copies samples. `tests/formal/model/test_copies.py` compares its decisions with the model."""
 
 from dataclasses import replace
 from types import SimpleNamespace

@@ -1,6 +1,6 @@
 """The sizes of a model in the store, by its name or folder.
 
-`tests/published/table.py` measures `models.json` together with the table of `docs/reference/models.md`.
+`tests/simulated/published/table.py` measures `models.json` together with the table of `docs/reference/models.md`.
 """
 
 import contextlib

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from kvledger.analysis.sizing.models import MEASURED, ModelError, model_sizes
-from tests.published.catalog import config_of
-from tests.published.table import PAGE, size_cells
+from tests.simulated.published.catalog import config_of
+from tests.simulated.published.table import PAGE, size_cells
 
 ROWS = json.loads(MEASURED.read_bytes())
 LLAMA = config_of("Llama 3.1 70B")

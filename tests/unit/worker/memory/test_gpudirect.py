@@ -61,6 +61,6 @@ def test_direct_transfers_are_refused_if_writes_may_stay_invisible(tmp_path, var
 @pytest.mark.parametrize("driver", ["libmissing.so", "libm.so.6"])
 def test_only_gpudirect_needs_a_driver(driver):
     assert choose_flush(torch.device("cpu"), "rdma", driver) is no_flush
-    assert choose_flush(DEVICE, "tcp", driver) is not no_flush  # tests/gpu checks what it waits for
+    assert choose_flush(DEVICE, "tcp", driver) is not no_flush  # tests/real/gpu checks what it waits for
     with refuses("transfer_mode", "direct", naming="staged"):
         choose_flush(DEVICE, "rdma", driver)

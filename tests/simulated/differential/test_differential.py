@@ -1,0 +1,219 @@
+"""Plays fixed seeds. `./dev compare` searches new seeds for longer."""
+
+import copy
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+
+from bench.harness import IN_TREE, KVLEDGER
+from bench.simulated.link import STAGING_TOKENS
+from kvledger.vllm_glue.free_queue import FreeQueue
+from tests.simulated.differential import search
+from tests.simulated.differential.earlier import findings_with
+from tests.simulated.differential.engine import running_store
+from tests.simulated.differential.rules import CROWDED, PINNED_END, SWAP
+from tests.simulated.differential.workloads import COLD, FORGETFUL, INSTANT, USUAL, WARM, Ask, Setup, Workload
+from tests.support.releases import since
+
+# The in-tree connector's threads end by SystemExit.
+pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
+RELEASE_0_7, RELEASE_0_8 = "1175ceb7", "2cf16f75"
+FAULTS = {
+    6: (RELEASE_0_7, {"call"}),
+    11: (RELEASE_0_7, {"own cache"}),
+    12: (RELEASE_0_7, {"saved tokens", "hit tokens"}),
+    24: (RELEASE_0_7, {"first token"}),
+    21: (RELEASE_0_8, {"idle GPU"}),
+}
+"""By seed: a release, and the rules that it breaks."""
+SEEDS = (*FAULTS, 9, 14, 16, 821103751)
+"""Among them are a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
+KNOWN_LOSSES = {SWAP: (777335817, 1), PINNED_END: (821103751, 2), CROWDED: (879941012, 5)}
+"""The seed and the workload that show each loss, if copies take no time."""
+
+
+@pytest.fixture(scope="module")
+def store():
+    with running_store() as client:
+        yield client
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_kvledger_does_no_worse(store, seed):
+    losses = [loss for comparison in search.compare(*search.draw(seed), store) for loss in comparison.losses()]
+    assert [loss for loss in losses if loss.is_finding] == [], (
+        f"./dev compare --seed {seed} --count 1 --show --no-fleets"
+    )
+
+
+def test_short_prompts_overtake_a_load_with_both_connectors(store):
+    """These are the figures of docs/reference/comparison.md."""
+    decoding, hit, short = Ask(0.0, 0, 0, 20, 40), Ask(0.1, 1, 128, 8, 1), Ask(0.1, 0, 0, 1500, 1)
+    (one,) = search.compare(Setup(), [Workload((decoding, hit, *[short] * 16), WARM)], store)
+    first_tokens_s = [outcome.requests[1].first_token_s for outcome in (one.plain[0], one.in_tree, one.ours)]
+    assert first_tokens_s == pytest.approx([0.86, 1.70, 1.70], abs=0.01)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", FAULTS)
+def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
+    release, rules = FAULTS[seed]
+    assert findings_with(release, tmp_path, f"--seed={seed}", "--no-fleets") >= rules
+
+
+@pytest.fixture(scope="module")
+def known(store):
+    """A comparison for each known loss."""
+    comparisons = {}
+    for name, (seed, number) in KNOWN_LOSSES.items():
+        setup, workloads = search.draw(seed)
+        (comparisons[name],) = search.compare(replace(setup, copies=INSTANT), [workloads[number]], store)
+    return comparisons
+
+
+@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known loss; once it is gone, delete its rule")
+@pytest.mark.parametrize("name", KNOWN_LOSSES)
+def test_a_known_loss_is_gone(known, name):
+    assert known[name].losses() == []
+
+
+@pytest.mark.parametrize("name", KNOWN_LOSSES)
+def test_a_known_loss_is_no_finding(known, name):
+    assert [loss.known for loss in known[name].losses()] == [name]
+
+
+def test_a_store_that_keeps_objects_has_what_a_pinned_prompt_loses_in_vllms_cache(store, known):
+    forgetful = known[PINNED_END]
+    (cold,) = search.compare(forgetful.setup, [replace(forgetful.workload, store=COLD)], store)
+    assert cold.losses() == []
+    assert sum(served.store_hit for served in cold.ours.requests) > 0
+
+
+def release_at_once(outcome):
+    for served in outcome.requests:
+        served.released_s = served.ended_s
+
+
+def evict_after_the_release(outcome):
+    for served in outcome.requests:
+        served.pinned_at_eviction = 0
+
+
+def preempt_more(outcome):
+    outcome.preemptions += 2
+
+
+def preempt_beside_pins(outcome):
+    outcome.preempted_beside_pins = True
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [
+        (SWAP, release_at_once),
+        (PINNED_END, evict_after_the_release),
+        (CROWDED, preempt_more),
+        (CROWDED, preempt_beside_pins),
+    ],
+)
+def test_the_same_loss_with_another_cause_or_size_is_a_finding(known, name, change):
+    comparison = copy.deepcopy(known[name])
+    change(comparison.ours)
+    assert [loss.is_finding for loss in comparison.losses()] == [True]
+
+
+@pytest.mark.parametrize("side", [IN_TREE, KVLEDGER])
+def test_a_hit_waits_for_the_simulated_time_of_its_load(store, side):
+    workload = Workload((Ask(0.0, 1, 16_384, 8, 1),), WARM)
+    instant, timed = (search.outcomes(side, Setup(copies=one), [workload], store)[0] for one in (INSTANT, USUAL))
+    waited_s = timed.requests[0].first_token_s - instant.requests[0].first_token_s
+    assert waited_s == pytest.approx(16_384 * USUAL.load_s, abs=0.01)
+
+
+@pytest.mark.parametrize(("side", "pinned_tokens"), [(IN_TREE, 8192), (KVLEDGER, 8192 - STAGING_TOKENS)])
+def test_a_save_pins_its_blocks_for_the_simulated_time_of_its_copy(store, side, pinned_tokens):
+    workload = Workload((Ask(0.0, 1, 8192, 0, 1), Ask(0.0, 2, 0, 8, 100)))
+    (outcome,) = search.outcomes(side, Setup(copies=USUAL), [workload], store)
+    saved = outcome.requests[0]
+    assert saved.released_s - saved.ended_s == pytest.approx(pinned_tokens * USUAL.save_s, abs=0.05)
+
+
+@pytest.mark.parametrize(("kind", "broken"), [(FORGETFUL, []), (COLD, ["hit tokens"])])
+def test_a_longer_hit_of_the_previous_release_counts_only_if_the_store_keeps_objects(store, kind, broken):
+    """With seed 879940995, 0.7.0 hits in vLLM's own cache only because a request overtakes others."""
+    (comparison,) = search.compare(Setup(), [Workload((Ask(0.0, 1, 2048, 8, 1),), kind)], store)
+    comparison.earlier = copy.deepcopy(comparison.ours)
+    comparison.earlier.requests[0].own_hit = 1920
+    assert [loss.rule for loss in comparison.losses()] == broken
+
+
+def test_many_later_hits_do_not_pass_a_request_that_waits_for_a_shared_load(store):
+    """vLLM serves requests with blocks first, so each hit that begins to load would also compute before that request."""
+    asks = tuple(Ask(0.0, document, 2048, 1024, 1) for document in [1, *range(1, 40)])
+    (comparison,) = search.compare(Setup(cache_tokens=262_144), [Workload(asks, WARM)], store)
+    assert not comparison.losses()
+
+
+def test_requests_that_swap_places_in_the_order_of_eviction_hit_as_much_together(store):
+    """Document 1 ends while document 2 is still pinned. A long prompt evicts a part of one, and then either returns."""
+    before = Ask(0.0, 1, 8000, 8, 3), Ask(0.0, 2, 8000, 8, 1), Ask(3.0, 3, 14_000, 8, 1)
+    workloads = [Workload((*before, Ask(6.0, document, 8000, 8, 1)), FORGETFUL) for document in (1, 2)]
+    comparisons = search.compare(Setup(cache_tokens=24_576), workloads, store)
+    ours = [one.ours.requests[-1].own_hit for one in comparisons]
+    plain = [one.plain[0].requests[-1].own_hit for one in comparisons]
+    assert sorted(ours) == sorted(plain)
+
+
+@pytest.mark.parametrize("seed", [12, pytest.param(7, marks=pytest.mark.deep)])
+def test_write_back_does_no_worse(store, seed):
+    """Both seeds have aborts, resets and late reports."""
+    comparisons = search.compare(*search.draw(seed, writes_back=True), store)
+    findings = [loss for comparison in comparisons for loss in comparison.losses() if loss.is_finding]
+    assert findings == [], f"./dev compare --seed {seed} --count 1 --show --write-back"
+    assert sum(comparison.ours.loaded_back for comparison in comparisons) > 0
+
+
+def documents_return(store, kind, documents, **setup):
+    """Twenty documents pass through a cache for twelve, and then these documents return."""
+    asks = tuple(Ask(float(turn), document, 2048, 8, 4) for turn, document in enumerate([*range(20), *documents]))
+    (comparison,) = search.compare(Setup(cache_tokens=24_576, writes_back=True, **setup), [Workload(asks, kind)], store)
+    return comparison
+
+
+@pytest.mark.parametrize("setup", [{"depth": 1}, {"depth": 2, "late_steps": 1}], ids=str)
+def test_write_back_saves_each_document_that_vllm_evicts_at_a_steady_pace(store, setup):
+    comparison = documents_return(store, COLD, range(4), **setup)
+    assert not comparison.losses()
+    assert [served.store_hit for served in comparison.ours.requests[20:]] == [2048] * 4
+    assert comparison.ours.requests[19].saved == 0
+
+
+def own_hits(store):
+    comparison = documents_return(store, FORGETFUL, reversed(range(20)))
+    assert comparison.ours.written_back > 0
+    return [[served.own_hit for served in outcome.requests] for outcome in (comparison.ours, comparison.plain[0])]
+
+
+def test_write_back_keeps_the_order_of_eviction(store):
+    ours, plain = own_hits(store)
+    assert ours == plain
+
+
+def test_a_wrong_write_back_that_makes_its_blocks_young_is_noticed(store):
+    def leave_at_far_end(queue, block_ids):
+        queue.touched([queue.pool.blocks[block_id] for block_id in block_ids])
+
+    with mock.patch.object(FreeQueue, "put_back", leave_at_far_end):
+        ours, plain = own_hits(store)
+    assert ours != plain
+
+
+def test_write_back_adds_no_preemption_when_answers_outgrow_the_cache(store):
+    old = [Ask(float(document), document, 2048, 8, 1) for document in range(14)]
+    crowd = [Ask(15.0, 20 + number, 2000, 8, 120) for number in range(12)]
+    workload = Workload((*old, *crowd, Ask(30.0, 0, 2048, 8, 1)), COLD)
+    (comparison,) = search.compare(Setup(cache_tokens=24_576, writes_back=True), [workload], store)
+    assert not comparison.losses()
+    assert 0 < comparison.ours.preemptions <= comparison.plain[0].preemptions
+    assert comparison.ours.loaded_back > 0

@@ -1,0 +1,51 @@
+"""kvledger's memory on a GPU fits into the margin that vLLM leaves. docs/internals/cuda.md shows this calculation.
+
+tests/real/gpu/test_device_memory.py checks that a rank keeps to the sizes that count here.
+"""
+
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from kvledger.identity.tensor_digest import PIECE_BYTES, SUMS_ON_DEVICE
+from kvledger.worker.memory.layout import DEVICE_BYTES
+from kvledger.worker.memory.streams import stream_count
+from tests.simulated.published.catalog import DEPLOYMENTS
+from tests.simulated.published.client import running_trials
+from tests.support.releases import since
+
+pytestmark = since(36)
+
+MIB = 1 << 20
+SEGMENT = 2 * MIB
+"""PyTorch takes memory in multiples of this size, and one such segment for the small tensors of each stream."""
+DIGEST_BYTES = 6 * PIECE_BYTES + MIB + 3 * 512 * SUMS_ON_DEVICE
+"""The copies and products of a piece, the keys, and the sums: two batches, and one of them joined."""
+
+
+def largest_block(deployment):
+    """Runs in a trial. The bytes of one block of the largest cache group, on one rank."""
+    from tests.simulated.published.model import build_model
+
+    with tempfile.TemporaryDirectory() as folder:
+        groups = build_model(deployment, Path(folder)).rank_cache.kv_cache_groups
+    return {"bytes": max(sum(spec.page_size_bytes for spec in group.kv_cache_specs.values()) for group in groups)}
+
+
+@pytest.fixture(scope="module")
+def trials(tmp_path_factory):
+    with running_trials(tmp_path_factory.mktemp("memory")) as trials:
+        yield trials
+
+
+@pytest.mark.parametrize("name", DEPLOYMENTS)
+def test_copies_and_the_digest_take_at_most_half_of_what_vllm_leaves_to_pytorch(trials, name):
+    from vllm.v1.worker.extensible_kv_cache import KV_CACHE_MARGIN_FLOOR_BYTES, KV_CACHE_NON_TORCH_RESERVE_BYTES
+
+    block = trials.ask(f"{__name__}:largest_block", DEPLOYMENTS[name])["bytes"]
+    buffer = max(DEVICE_BYTES, block)
+    streams = stream_count(buffer)
+    copies = streams * (buffer + 2 * SEGMENT)
+    print(f"{name}: blocks of {block / MIB:.1f} MiB, {streams} streams, {copies / MIB:.0f} MiB for copies")
+    assert copies + DIGEST_BYTES <= (KV_CACHE_MARGIN_FLOOR_BYTES - KV_CACHE_NON_TORCH_RESERVE_BYTES) // 2
