@@ -69,7 +69,7 @@ def build(order: Order, **options: Any) -> Any:
         block_size=BLOCK_SIZE,
         num_gpu_blocks_override=plan.reference_blocks if order.role == "reference" else plan.pool_blocks,
         max_num_seqs=MAX_NUM_SEQS,
-        # vLLM 0.32 gives a draft model the wrong next token where a step ends within a prompt (found.md, T12): whole prompts.
+        # vLLM 0.32 gives a draft model the wrong next token where a step ends within a prompt (upstream bug T12): whole prompts.
         max_num_batched_tokens=MAX_NUM_SEQS * MAX_MODEL_LEN if plan.speculative else MAX_BATCHED_TOKENS,
         tensor_parallel_size=plan.tensor_parallel,
         enforce_eager=not on_gpu,  # on a GPU, transfers must work beside CUDA graphs

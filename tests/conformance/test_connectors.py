@@ -52,7 +52,7 @@ BROKEN: dict[str, dict[str, str]] = {
     "simple-cpu": {},
     "umbp": {"engine-alive": "T27"},
 }
-"""For each target: the properties that it breaks, and why. The ids are those of docs/internals/found.md."""
+"""For each target: the properties that it breaks, and why. The ids are those of conformance/upstream/README.md."""
 LMCACHE = {"lmcache": "0.5.7.post1", "lmcache-mp": "0.5.7.post1", "lmcache-v1": "0.5.6"}
 """No release of LMCache runs on vLLM 0.36 yet (T30)."""
 SCRIPTS = [
@@ -66,7 +66,7 @@ SCRIPTS = [
     ("offloading-tiers", "offloading_tiers.py", 1),
     ("umbp", "silent_store.py umbp", 2),
 ]
-"""The target of each script in docs/internals/upstream, its command, and how many bugs it sees."""
+"""The target of each script in conformance/upstream, its command, and how many bugs it sees."""
 
 
 def run_for(name, *arguments, folder):
@@ -108,13 +108,13 @@ def test_only_the_explained_properties_are_broken(name, tmp_path):
 def test_each_explanation_is_on_the_page_of_found_bugs():
     assert sorted(BROKEN) == NAMES
     ids = {one for broken in BROKEN.values() for why in broken.values() for one in re.findall(r"T\d+", why)}
-    assert ids <= set(re.findall(r"^\| (T\d+) ", (ROOT / "docs/internals/found.md").read_text(), re.MULTILINE))
+    assert ids <= set(re.findall(r"^\| (T\d+) ", (ROOT / "conformance/upstream/README.md").read_text(), re.MULTILINE))
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize(("name", "command", "bugs"), SCRIPTS)
 def test_a_real_engine_shows_the_bugs(name, command, bugs):
-    done = run_for(name, *command.split(), folder=ROOT / "docs/internals/upstream")
+    done = run_for(name, *command.split(), folder=ROOT / "conformance/upstream")
     assert (done.returncode, done.stdout.count(": seen: ")) == (0, bugs), done.stdout
 
 

@@ -125,7 +125,7 @@ def engine_with(engines) -> Callable[..., LiveEngine]:
 @pytest.mark.parametrize(("others", "depth"), [([], 1), (["sharer"], 1), ([], 2)])
 def test_what_rests_on_a_lost_load_is_not_stored(engine_with, others, depth):
     engine = engine_with(fails=True, depth=depth)
-    if depth > 1:  # vLLM itself delivers what the second step computed on the lost blocks (docs/internals/found.md, K3)
+    if depth > 1:  # vLLM itself delivers what the second step computed on the lost blocks (upstream bug K3)
         engine.past = frozenset({"computes-on-right-bytes", "outputs-right", "load-errors-complete"})
     engine.add("loads", PROMPT)
     for name in others:

@@ -1,4 +1,4 @@
-"""Runs scripts of docs/internals/upstream/, each in a process of its own that need not import vLLM again, and prints how they end.
+"""Runs scripts of conformance/upstream/, each in a process of its own that need not import vLLM again, and prints how they end.
 
 A name followed by `:fixed` runs on a vLLM with the fix that its page suggests.
 """
@@ -9,7 +9,7 @@ import signal
 import sys
 from typing import Any
 
-import stock  # of docs/internals/upstream/, which is on the path; it imports vLLM
+import stock  # of conformance/upstream/, which is on the path; it imports vLLM
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.core.sched.scheduler import Scheduler
 

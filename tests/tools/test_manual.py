@@ -84,10 +84,9 @@ def begins_without_a_command(text: str) -> bool:
 
 
 def unlisted_pages(index: str) -> list[str]:
-    """found.md lists the reports in `upstream`."""
     docs = ROOT / "docs"
     listed = {docs / link.partition("#")[0] for link in ["README.md", *LINK.findall(index)]}
-    return sorted(name(page) for page in set(docs.rglob("*.md")) - listed if "/upstream/" not in name(page))
+    return sorted(name(page) for page in set(docs.rglob("*.md")) - listed)
 
 
 @pytest.mark.parametrize(

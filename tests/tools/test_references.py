@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-CONTRACT, FOUND = "docs/internals/vllm-contract.md", "docs/internals/found.md"
+CONTRACT, FOUND = "impl/kvledger/vllm_glue/vllm-contract.md", "conformance/upstream/README.md"
 
 # Which page defines which numbers, and what a definition looks like there: a list item, or the first cell of a row.
 ITEM, FIRST_CELL = r"^- \*\*(\S+)\*\* ", r"^\| ([^|]+) \|"

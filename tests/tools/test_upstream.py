@@ -1,4 +1,4 @@
-"""The command on each page of docs/internals/upstream/ shows its bug in the installed vLLM."""
+"""The command on each page of conformance/upstream/ shows its bug in the installed vLLM."""
 
 import multiprocessing
 import os
@@ -14,7 +14,7 @@ from kvledger_conformance.suite import driver, loading
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDER = ROOT / "docs/internals/upstream"
+FOLDER = ROOT / "conformance/upstream"
 PAGES = {p.stem: p.read_text() for p in sorted(FOLDER.glob("*-*.md"))}
 SCRIPTS = sorted(p.stem for p in FOLDER.glob("*-*.py"))
 ON_A_REAL_ENGINE = [name for name in PAGES if name.startswith("hf3fs-")]

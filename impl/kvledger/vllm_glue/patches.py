@@ -29,7 +29,7 @@ class PoolWatcher(Protocol):
 
 
 class Events(NamedTuple):
-    """The hooks that vLLM lacks. `docs/internals/upstream/vllm/connector-hooks.md` asks for them."""
+    """The hooks that vLLM lacks. `conformance/upstream/vllm/connector-hooks.md` asks for them."""
 
     pool: PoolWatcher | None
     """Hears of each allocation and each new hash. None leaves these methods of vLLM alone."""

@@ -277,7 +277,7 @@ def setups(draw: st.DrawFn, model: str | None = None, *, without_local_cache: bo
         drawn_flags["prefix_match_unit"] = 64
         drawn_flags.pop(
             "encoder_cache_size", None
-        )  # vLLM itself would never end some prompts (T24 of docs/internals/found.md)
+        )  # vLLM itself would never end some prompts (T24 of conformance/upstream/README.md)
     setup = Setup(
         deployment=deployment,
         flags=drawn_flags,
