@@ -17,7 +17,8 @@ from typing import Any, NamedTuple, TypeVar
 from kvledger.observe import under_ray
 from kvledger.observe.metrics import INFO, METRICS, Type
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
-from kvledger.settings.config import reference
+from kvledger.settings.config import SPECS, reference, values_that_skip_no_hit
+from kvledger.settings.declaration import Group
 from kvledger.settings.loading import _WITHOUT_EFFECT
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -38,29 +39,19 @@ def shown(default: object) -> str:
     return f"`{default:g}`" if isinstance(default, float) else f"`{default}`"
 
 
-GROUPS = {
-    "main": "global_segment_size disk_dir disk_size secret_file save_decode_cache write_policy master_server_address mode protocol",
-    "storage": "compression inherit_disk_dir ssd_tier_dir max_kept_bytes embedded_linger_s embedded_dir",
-    "cluster": "start_without_store require_store master_http local_hostname device_name device_name_per_gpu metadata_server "
-    "tenant_id local_kv_events",
-    "sharing": "cache_prefix enable_lookup share_tp trust_media_names weights_version weights_digest fixed_weights "
-    "training_run read_weights read_only_calls",
-    "logs": "log_requests record_dir metrics_address trace_dir",
-    "loads": "lookup_timeout_s lookup_wait_s lookup_async lookup_chunk_blocks decline_slow_loads min_load_tokens "
-    "max_loads_in_flight hit_wait_s shared_load_wait_s max_prefetch_bytes load_threads silence_timeout_s load_timeout_s",
-    "saves": "max_pinned_fraction max_pinned_blocks stall_timeout_s max_store_attempts retry_backoff_s refused_retry_s "
-    "preferred_segment store_copies_once shutdown_timeout_s",
-}
-"""The settings in each table of docs/reference/settings.md. The table "others" has the rest."""
-
-
-def settings_table(group: str) -> str:
+def settings_table(group: Group) -> str:
     """The settings of one group, with default and meaning."""
-    rows = {name: f"| `{name}` | {shown(default)} | {meaning} |\n" for name, default, meaning in reference()}
-    grouped = " ".join(GROUPS.values()).split()
-    names = GROUPS[group].split() if group in GROUPS else [name for name in rows if name not in grouped]
-    body = "".join(rows[name] for name in names)
+    body = "".join(
+        f"| `{name}` | {shown(default)} | {meaning} |\n"
+        for name, default, meaning in reference()
+        if SPECS[name].group is group
+    )
     return "| setting | default | meaning |\n| --- | --- | --- |\n" + body.replace("](docs/", "](../")
+
+
+def settings_that_skip_hits() -> str:
+    values = values_that_skip_no_hit()
+    return "".join(f"- `{name}`, unless it is {shown(value) or 'empty'}\n" for name, value in values.items())
 
 
 def names_without_effect() -> str:
@@ -406,7 +397,8 @@ def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
 
 
 PARTS: list[tuple[str, str, Callable[[], str]]] = [
-    *(("reference/settings.md", group, functools.partial(settings_table, group)) for group in (*GROUPS, "others")),
+    *(("reference/settings.md", group.value, functools.partial(settings_table, group)) for group in Group),
+    ("reference/settings.md", "skip hits", settings_that_skip_hits),
     ("reference/settings.md", "without effect", names_without_effect),
     ("reference/metrics.md", "metrics", metrics_table),
     ("../deploy/prometheus-alerts.yml", "rules for Ray", ray_rules),

@@ -10,7 +10,8 @@ from harness.faults import Fault
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.attachment import ensure_local_store, show_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.settings.config import reference
+from kvledger.settings.config import SPECS
+from kvledger.settings.declaration import Hits, SkippedUnless
 from kvledger.settings.loading import load_settings
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
@@ -34,14 +35,21 @@ def accepted(name):
     return values
 
 
-RANGES = {name: values for name, _, _ in reference() if (values := accepted(name))}
+RANGES = {name: values for name in SPECS if (values := accepted(name))}
 SIZES = {"global_segment_size", "local_buffer_size", "staging_bytes", "max_batch_bytes"}
 """Only a start can tell whether a size fits the host and the model."""
-COSTS_HITS = {
-    LEAST: {"lookup_timeout_s", "transfer_timeout_s", "load_timeout_s", "max_pinned_blocks", "max_pinned_fraction"},
-    MOST: {"min_load_tokens"},
-}
-"""By their meaning. Each gets an engine of its own, because it would hide what the other settings do."""
+
+
+def costs_hits(name, end):
+    """Whether the setting's declaration says that this end of its range costs hits."""
+    hits = SPECS[name].hits
+    if isinstance(hits, SkippedUnless):
+        return RANGES[name][end] != hits.value
+    return hits is Hits.LOST_IF_LOW and end == LEAST
+
+
+COSTS_HITS = {end: {name for name in RANGES if costs_hits(name, end)} for end in (LEAST, MOST)}
+"""Each of these gets an engine of its own, because it would hide what the other settings do."""
 
 
 def at(end, names):
@@ -73,6 +81,12 @@ def test_all_times_and_counts_at_one_end_still_give_hits(engines, caplog, end, m
     names = RANGES.keys() - SIZES - COSTS_HITS[end] - ({"max_segments_in_flight"} if mode == "direct" else set())
     with caplog.at_level(logging.INFO, "kvledger"):
         assert work(engines(transfer_mode=mode, **at(end, names)), caplog) == 16
+
+
+def test_all_switches_that_are_declared_to_keep_hits_do_so(engines, caplog):
+    switches = {name: spec for name, spec in SPECS.items() if isinstance(spec.default, bool)}
+    flipped = {name: not spec.default for name, spec in switches.items() if spec.hits is Hits.KEPT}
+    assert work(engines(**flipped), caplog) == 16
 
 
 @pytest.mark.parametrize(("end", "name"), [(end, name) for end, names in COSTS_HITS.items() for name in sorted(names)])

@@ -196,7 +196,7 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
             return "for other programs this means: not set"
         if name == "secret_file":  # null leaves what a weaker source says, and the parser refuses an empty text
             return "it is empty" if raw is None else None
-        return "it is empty" if config_values.is_empty(raw) and not SPECS[name].metadata["clears"] else None
+        return "it is empty" if config_values.is_empty(raw) and not SPECS[name].may_be_empty else None
     if name in _WITHOUT_EFFECT:
         return _WITHOUT_EFFECT[name]
     near = difflib.get_close_matches(str(name).lower(), SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
@@ -220,7 +220,7 @@ def _begins_like_secret(name: str) -> bool:
 
 def _parsed(name: str, raw: object, source: str) -> object:
     try:
-        return SPECS[name].metadata["parse"](raw)
+        return SPECS[name].parse(raw)
     except config_values.UnusableError as error:
         may_be_secret = name == "secret_file" and not config_values.is_empty(raw)
         raise ConfigError(name, HIDDEN if may_be_secret else raw, str(error), source) from None

@@ -28,20 +28,13 @@ from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
 from kvledger.observe.store_watch import space_of
-from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
 from kvledger.settings.secret_file import read_secrets
 
 SELF_TEST_BYTES = 64 << 20
 """Room for the objects with which an engine tests the store at its start."""
 _WAYS_OUT = "add --private-store to check with a temporary store on this host, or --allow-eviction to use this master"
 
-_FOR_THE_CHECK: dict[str, Any] = {
-    "enable_lookup": True,
-    "decline_slow_loads": False,
-    "min_load_tokens": 0,
-    "write_policy": "write_through",
-    "fixed_weights": True,  # the check's calls to the ranks would look like new weights
-}
 _TEMPORARY_STORE: dict[str, Any] = {
     "master_server_address": None,
     "mode": "embedded",
@@ -74,7 +67,13 @@ def config_for_check(
         say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None
     disk_dir = None if disk is None else str(disk.root / prefix)
-    extra = {**(own.get(EXTRA_CONFIG) or {}), **_FOR_THE_CHECK, "cache_prefix": prefix, "disk_dir": disk_dir}
+    extra = {
+        **(own.get(EXTRA_CONFIG) or {}),
+        **values_that_skip_no_hit(),
+        "fixed_weights": True,  # the check's calls to the ranks would look like new weights
+        "cache_prefix": prefix,
+        "disk_dir": disk_dir,
+    }
     if private or settings.uses_local_store:
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
         if not settings.global_segment_size:
