@@ -1,8 +1,9 @@
-"""Starts replicas with the settings that docs/guides/rl.md gives for a framework."""
+"""Starts replicas with the settings that docs/guides/rl.md or frameworks.md gives for a framework."""
 
 import json
 import re
 import tomllib
+from pathlib import Path
 from typing import Any
 
 import yaml
@@ -10,6 +11,7 @@ import yaml
 from harness.serving import ROOT
 from tests.real.e2e.rl.replicas import Engine, Site
 
+PAGES = (ROOT / "docs/guides/rl.md", Path(__file__).with_name("frameworks.md"))
 PLACES = {
     "verl": "actor_rollout_ref.rollout.engine_kwargs.vllm",
     "prime-rl": "inference.vllm",
@@ -27,8 +29,8 @@ def parse_overrides(text: str) -> dict[str, Any]:
 
 def settings_under(heading: str, site: Site) -> Any:
     """The first code block under this heading, with the site's master and file in place of the page's examples."""
-    page = (ROOT / "docs/guides/rl.md").read_text(encoding="utf-8")
-    _, section = page.split(f"# {heading}\n")
+    pages = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    _, section = pages.split(f"# {heading}\n")
     language, text = section.split("```")[1].split("\n", 1)
     text = text.replace("alpha:50051", site.store.master_address)
     text = text.replace("/path/to", str(site.model.parent))

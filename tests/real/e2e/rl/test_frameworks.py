@@ -1,4 +1,4 @@
-"""Two replicas with the settings of docs/guides/rl.md get each framework's calls, and so does a reference without a connector."""
+"""Two replicas with a framework's documented settings get its calls, and so does a reference without a connector."""
 
 import pytest
 
