@@ -23,7 +23,6 @@ RUN [ -z "$TLA2TOOLS_VERSION$TLA2TOOLS_SHA256" ] \
     || scripts/fetch-tlatools.sh "${TLA2TOOLS_VERSION:-1.7.4}" "$TLA2TOOLS_SHA256" "$TLA2TOOLS_JAR"
 COPY spec/ spec/
 COPY conformance/ conformance/
-COPY tests/checks.toml tests/
 # hadolint ignore=SC2086
 RUN python3 -m conformance.model $MODELS
 

@@ -42,6 +42,7 @@ def _held_bytes(deploy: Deploy, settings: dict[str, Any], *, rounds: int) -> tup
     """For each of the `STATES`. The scheduler side lives in this process, too, and is counted."""
     before = _resident_bytes()
     with contextlib.ExitStack() as stack:
+        # This measures hits, also where they are hardly faster than computing.
         site = transfer.start(stack, KVLEDGER, deploy, transfer.BLOCK_BYTES[0], decline_slow_loads=False, **settings)
         before += site.engine.shape.num_blocks * transfer.BLOCK_BYTES[0]
         idle = _resident_bytes() - before

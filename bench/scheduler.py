@@ -105,6 +105,7 @@ class BenchScheduler(WithoutModel):
     """A scheduler that measures what its steps cost."""
 
     def __init__(self, side: str, shape: compat.Shape) -> None:
+        # This times the scheduler's work for saves, and has no store to ask.
         super().__init__(side, shape, extra_config(side, enable_lookup=False))
         self._reports: KVConnectorWorkerMetadata | None = None
         self._spent: Counter[str] = Counter()

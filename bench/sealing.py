@@ -65,6 +65,7 @@ def new_secret_file(folder: str) -> str:
 
 def _beside_cipher(comparison: Comparison, block_bytes: int, settings: dict[str, Any], options: Options) -> None:
     with contextlib.ExitStack() as stack:
+        # This measures hits, also where they are hardly faster than computing.
         site = transfer.start(stack, KVLEDGER, by_default, block_bytes, decline_slow_loads=False, **settings)
         decrypt = _cipher_alone(block_bytes, stack)
         time.sleep(0 if options.quick else transfer.START_S)

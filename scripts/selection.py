@@ -1,16 +1,12 @@
-"""Which tests run when. `tests/checks.toml` has the lists."""
+"""Which tests run when: what each folder of `tests/` means, the tested releases, the seed, and what a change consists of."""
 
-import functools
 import os
-import re
 import subprocess
-import tomllib
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
-CHECKS: dict[str, Any] = tomllib.loads((ROOT / "tests" / "checks.toml").read_text(encoding="utf-8"))
 
 VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
 """The tested releases, oldest first. The oldest is in .venv."""
@@ -22,34 +18,113 @@ SEED_VARIABLE = "TEST_SEED"
 DUE_NOTE = "--due now runs what your change concerns, as --changed does, because nothing records passed checks"
 
 
+@dataclass(frozen=True)
+class Folder:
+    """What holds for all tests in a folder. A file or a single test says the same with markers of these names."""
+
+    markers: tuple[str, ...] = ()
+    covers: tuple[str, ...] = ()
+    """If one of these paths has changed, `./dev test --changed` runs the tests, even the long ones."""
+    uses: tuple[str, ...] = ()
+    """The same, for the short tests alone."""
+
+
+_PRODUCT_AND_RIGS = ("impl/", "harness/", "tests/support/", "tests/formal/twins/")
+_MODEL_AND_TLC = ("spec/", "conformance/model/", "conformance/tla/")
+_CACHE_SHAPES = ("impl/kvledger/cache/", "tests/simulated/published/", "tests/simulated/generated/")
+FOLDERS = {
+    "unit": Folder(("quick",), uses=(*_PRODUCT_AND_RIGS, "tests/unit/", "pyproject.toml")),
+    "unit/cache": Folder(("vllm_interface",)),
+    "unit/identity": Folder(covers=("impl/kvledger/identity/",)),
+    "unit/protocol": Folder(("no_second_run",)),
+    "unit/vllm_glue": Folder(("vllm_interface", "vllm_contract")),
+    "integration": Folder(("integration",), uses=(*_PRODUCT_AND_RIGS, "tests/integration/conftest.py")),
+    "conformance": Folder(
+        covers=("conformance/kvledger_conformance/", "conformance/examples/"), uses=("tests/conformance/",)
+    ),
+    "formal/model": Folder(covers=_MODEL_AND_TLC, uses=("impl/", "tests/formal/twins/", "docs/internals/protocol.md")),
+    "formal/proof": Folder(("long", "no_second_run"), covers=(*_MODEL_AND_TLC, "conformance/proof/")),
+    "formal/recordings": Folder(("long",), covers=("spec/", "conformance/recordings/")),
+    "formal/refinement": Folder(
+        ("no_second_run",),
+        covers=("spec/", "conformance/refinement/", "impl/kvledger/protocol/"),
+        uses=("conformance/tla/", "harness/", "tests/formal/twins/"),
+    ),
+    "formal/schedules": Folder(
+        ("no_second_run",), covers=("impl/kvledger/protocol/", "impl/kvledger/worker/", "tests/formal/schedules/")
+    ),
+    "simulated": Folder(("published",)),
+    "simulated/differential": Folder(
+        covers=(
+            "impl/kvledger/scheduler/",
+            "tests/simulated/differential/",
+            "bench/engine.py",
+            "bench/fleets/",
+            "bench/simulated/",
+        )
+    ),
+    "simulated/generated": Folder(covers=_CACHE_SHAPES),
+    "simulated/published": Folder(("long",), covers=_CACHE_SHAPES),
+    "real/e2e": Folder(("long", "e2e")),
+    "real/gpu": Folder(
+        ("gpu", "no_second_run"),
+        covers=(
+            "impl/kvledger/identity/tensor_digest.py",
+            "impl/kvledger/mooncake/linked_calls.py",
+            "impl/kvledger/mooncake/own_gpu.py",
+            "impl/kvledger/worker/memory/",
+            "impl/kvledger/worker/selftest.py",
+            "tests/real/gpu/",
+            "tests/support/cuda/",
+        ),
+    ),
+    "real/runner": Folder(
+        covers=("tests/real/runner/",),
+        uses=(
+            "impl/kvledger/scheduler/early_loads.py",
+            "impl/kvledger/worker/",
+            "conformance/kvledger_conformance/engine/hooks.py",
+        ),
+    ),
+    "tools": Folder(
+        uses=(
+            "bench/",
+            "demo/",
+            "deploy/",
+            "harness/",
+            "scripts/",
+            "dev",
+            "Dockerfile",
+            "tests/conftest.py",
+            "tests/support/plugins/",
+        )
+    ),
+}
+"""The folders below `tests/` that say something. A folder also has what its parent has."""
+
+
+def folder_of(path: str) -> Folder:
+    """What holds for a file or a folder, given by its path from the project's root."""
+    around = [folder for name, folder in FOLDERS.items() if path.startswith(f"tests/{name}/")]
+    return Folder(
+        markers=tuple(marker for folder in around for marker in folder.markers),
+        covers=tuple(start for folder in around for start in folder.covers),
+        uses=tuple(start for folder in around for start in folder.uses),
+    )
+
+
+def touches(changed: Collection[str], paths: Iterable[str]) -> bool:
+    """Whether a changed file is one of these paths, or lies below one of them."""
+    starts = tuple(paths)
+    return any(file.startswith(starts) for file in changed)
+
+
 def seed() -> int:
     """Of all generated tests and simulations: 0, unless a nightly run has drawn a seed or somebody repeats a failure."""
     text = os.environ.get(SEED_VARIABLE) or "0"
     if not (text.isascii() and text.isdigit()):
         raise SystemExit(f"error: {SEED_VARIABLE}={text} is no seed; give a whole number from 0 on, or unset it")
     return int(text)
-
-
-@functools.cache
-def _pattern(start: str) -> re.Pattern[str]:
-    return re.compile(re.escape(start).replace(r"\*", ".*").replace(r"\$", "$"))
-
-
-def is_in(starts: Iterable[str], test: str) -> bool:
-    """Whether the name of a test begins with one of these texts, in which `*` is anything, and `$` the end."""
-    return any(_pattern(start).match(test) for start in starts)
-
-
-def is_long(test: str, *, deep: bool) -> bool:
-    """Whether `.ci/run` leaves a test out. `deep`: the test has that marker."""
-    return (deep or is_in(CHECKS["long"], test)) and not is_in(CHECKS["always"], test)
-
-
-def is_concerned(test: str, changed: Collection[str], *, is_long: bool) -> bool:
-    """Whether `./dev test --changed` runs a test."""
-    rules = [*CHECKS["all_concerned_by"].items(), *(() if is_long else CHECKS["short_concerned_by"].items())]
-    paths = tuple(path for start, paths in rules if is_in([start], test) for path in paths)
-    return test.partition("::")[0] in changed or any(file.startswith(paths) for file in changed)
 
 
 def commit(root: Path = ROOT) -> str:

@@ -69,18 +69,15 @@ def quick() -> Lanes:
 
 
 def changed(base: str, files: Collection[str]) -> Lanes:
-    def concerns(folder: str, *, is_long: bool = True) -> bool:
-        return selection.is_concerned(folder, files, is_long=is_long)
+    def concerns(name: str) -> bool:
+        folder = selection.FOLDERS[name]
+        return selection.touches(files, folder.covers + folder.uses)
 
-    needs_newest = (
-        concerns("tests/simulated/published/")
-        or concerns("tests/simulated/differential/")
-        or concerns("tests/real/runner/", is_long=False)
-    )
+    needs_newest = concerns("simulated/published") or concerns("simulated/differential") or concerns("real/runner")
     more = [
-        (ALL_MODELS, concerns("tests/formal/proof/")),
+        (ALL_MODELS, concerns("formal/proof")),
         (on_vllm(NEWEST, "--since", base), needs_newest),
-        (ALL_CUDA, concerns("tests/real/gpu/")),
+        (ALL_CUDA, concerns("real/gpu")),
     ]
     return [
         [PROGRAMS, pytest("the tests that the change concerns", "--since", base, marker="not gpu and not published")],

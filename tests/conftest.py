@@ -1,18 +1,29 @@
-"""What all tests share: markers that follow from names, which tests run, and counts as JSON."""
+"""What all tests share: the markers that follow from their folders, which tests run, and counts as JSON."""
 
 import contextlib
 import functools
 import importlib.metadata
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 import pytest
 
 from scripts import selection
-from scripts.selection import CHECKS, ROOT, SEED_VARIABLE, seed
+from scripts.selection import ROOT, SEED_VARIABLE, seed
 
 OUTCOMES = ("passed", "failed", "error", "skipped", "xfailed", "xpassed")
+STAGE_MARKERS = {
+    "quick",
+    "e2e",
+    "gpu",
+    "published",
+    "release",
+    "needs_newest_vllm",
+    "vllm_interface",
+    "mooncake_interface",
+}
+"""A run that asks only for such markers imports only the files that have them, so write them in the test's own file."""
 
 # Each connector asks for several versions, and each answer parses a long description. The tests build thousands of connectors.
 importlib.metadata.version = functools.cache(importlib.metadata.version)
@@ -39,8 +50,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Hypothesis gets the project's seed, unless `--hypothesis-seed` gives another."""
-    config.addinivalue_line("markers", "vllm_contract: the short part of `vllm_interface`, for older releases")
-    config.addinivalue_line("markers", "main_job: the demo on real engines")
     if getattr(config.option, "hypothesis_seed", "") is None:
         config.option.hypothesis_seed = str(seed())
 
@@ -48,44 +57,51 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """To import all test files takes longer than the quick tests do."""
     markers = set(config.option.markexpr.split(" or "))
-    if collection_path.suffix != ".py" or not markers <= CHECKS["markers"].keys():
+    if collection_path.suffix != ".py" or not markers <= STAGE_MARKERS or not collection_path.is_relative_to(ROOT):
         return None
-    files = [start.partition("::")[0] for marker in markers for start in CHECKS["markers"][marker]]
-    return None if selection.is_in(files, collection_path.relative_to(ROOT).as_posix()) else True
+    if markers.intersection(selection.folder_of(collection_path.relative_to(ROOT).as_posix()).markers):
+        return None
+    source = collection_path.read_text(encoding="utf-8")
+    return None if any(f"mark.{marker}" in source for marker in markers) else True
+
+
+def has(item: pytest.Item, marker: str) -> bool:
+    return item.get_closest_marker(marker) is not None
 
 
 def is_long(item: pytest.Item) -> bool:
-    return selection.is_long(item.nodeid, deep=item.get_closest_marker("deep") is not None)
+    """Whether `.ci/run` leaves a test out."""
+    return (has(item, "long") or has(item, "deep")) and not has(item, "short")
+
+
+def is_concerned(item: pytest.Item, changed: Collection[str]) -> bool:
+    """Whether `./dev test --changed` runs a test."""
+    markers = ("covers",) if is_long(item) else ("covers", "uses")
+    paths = [path for marker in markers for mark in item.iter_markers(marker) for path in mark.args]
+    return item.nodeid.partition("::")[0] in changed or selection.touches(changed, paths)
 
 
 def chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
     """The tests that are to run now."""
     if config.option.since or config.option.due:
         changed = selection.changed_files(config.option.since or selection.default_base())
-        return [item for item in items if selection.is_concerned(item.nodeid, changed, is_long=is_long(item))]
+        return [item for item in items if is_concerned(item, changed)]
     if config.option.ci or config.option.long:
         return [item for item in items if is_long(item) == config.option.long]
     if config.option.deep or "deep" in config.option.markexpr:
         return items
-    return [item for item in items if item.get_closest_marker("deep") is None]
-
-
-def turn(item: pytest.Item) -> int:
-    """Files that take long begin first: else the last of them runs alone."""
-    file = item.nodeid.partition("::")[0]
-    first = CHECKS["first"]
-    return first.index(file) if file in first else len(first)
+    return [item for item in items if not has(item, "deep")]
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
     """Markers first; then, of what `-m` has left, what is to run now."""
     for item in items:
-        for marker, starts in CHECKS["markers"].items():
-            if selection.is_in(starts, item.nodeid):
-                item.add_marker(marker)
+        folder = selection.folder_of(item.nodeid)
+        for marker in (*folder.markers, pytest.mark.covers(*folder.covers), pytest.mark.uses(*folder.uses)):
+            item.add_marker(marker)
     yield
-    items[:] = sorted(chosen(config, items), key=turn)
+    items[:] = sorted(chosen(config, items), key=lambda item: not has(item, "starts_first"))
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

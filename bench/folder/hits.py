@@ -61,6 +61,7 @@ def _start(stack: contextlib.ExitStack, side: str, disk: Path, block_bytes: int)
     store = STORES[side](disk, SMALL_STORE_BYTES)
     if side == OFFLOADING:
         return transfer.start(stack, side, lambda _: store, block_bytes)
+    # This measures hits, also where they are hardly faster than computing.
     return transfer.start_on(stack, store, block_bytes, decline_slow_loads=False)
 
 

@@ -49,6 +49,7 @@ def measure(stack: ExitStack, case: Case) -> Iterator[Figure]:
     settings: dict[str, Any] = {}
     if case.side == KVLEDGER:
         shrink(stack, case.model.shrink)
+        # This measures hits, also where they are hardly faster than computing.
         settings = {"load_threads": MOST_LOAD_THREADS, "decline_slow_loads": False}
     if case.folder:
         # An engine does not wait for its disk at the end, so a late thread may still make a file.

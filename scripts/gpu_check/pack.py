@@ -53,7 +53,7 @@ def remove_unused(wheel: Path) -> None:
 def add_project(pack: Path) -> None:
     sources = [path for folder in SOURCES for kind in ("*.py", "*.c") for path in (ROOT / folder).rglob(kind)]
     with zipfile.ZipFile(pack / "project.zip", "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
-        for path in [*sources, ROOT / "tests/checks.toml", ROOT / "pyproject.toml", ROOT / "LICENSE", ROOT / "NOTICE"]:
+        for path in [*sources, ROOT / "pyproject.toml", ROOT / "LICENSE", ROOT / "NOTICE"]:
             archive.write(path, path.relative_to(ROOT))
         # Without this file, an installed package that is also called "scripts" would win.
         archive.writestr(str(Path("scripts", "__init__.py")), "")

@@ -87,6 +87,7 @@ def shipped(name: str) -> targets.Target:
     return found
 
 
+@pytest.mark.vllm_interface
 @pytest.mark.parametrize("name", NAMES)
 def test_the_control_holds(name):
     control = verdicts.control(shipped(name))
@@ -129,6 +130,7 @@ def class_of(name: str) -> str:
     return str(found)
 
 
+@pytest.mark.vllm_interface
 def test_each_connector_of_vllm_has_a_target_or_a_reason():
     from vllm.distributed.kv_transfer.kv_connector import factory
 

@@ -14,6 +14,7 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 
 PROPERTY = "wrong-objects-refused"
 DAMAGED = [(s, a["kind"]) for s in SCENARIOS if s.breaks == PROPERTY for a in s.script if a["do"] == "damage"]
+# A check must be seen to fail, and the checksum would refuse the wrong bytes first.
 UNCHECKED = targets.KVLEDGER.with_options(integrity="off")
 NOTICES = {
     "staged": (targets.KVLEDGER, DAMAGES),
@@ -50,6 +51,7 @@ def test_a_connector_that_leaves_a_damaged_object_in_the_store_is_found(monkeypa
     assert broken(targets.KVLEDGER, scenario) == scenario.breaks
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", DAMAGES)
 def test_the_machine_finds_each_kind_without_checksums(kind):
     violation = machines.run_machine(

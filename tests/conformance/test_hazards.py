@@ -15,6 +15,8 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
 from tests.conformance.test_verdicts import broken
 
+pytestmark = pytest.mark.vllm_interface
+
 BY_ID = {scenario.id: scenario for scenario in SCENARIOS}
 
 

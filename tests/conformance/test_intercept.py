@@ -123,6 +123,7 @@ def test_a_failing_call_tells_a_wrong_connector_from_a_right_one(connector, scen
     assert broken(judged(strangers.of(connector), scenario)) == finding
 
 
+@pytest.mark.long
 def test_a_right_connector_with_its_own_store_gets_a_verdict_on_most_scenarios():
     result = runner.run(strangers.with_own_store, "dev", chosen=("faults",), reuse_ids="never", shrink=False)
     assert [(finding.found_by, finding.story) for finding in result.findings] == []

@@ -13,10 +13,19 @@ from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
+pytestmark = pytest.mark.starts_first
+
 DEPTHS = {"kvledger": (1, 2), "kvledger-direct": (1, 2), "kvledger-decode": (1, 2)}
 """Steps in flight, by mode."""
+SCENARIO_MARKS = {
+    ("kvledger", 1): [pytest.mark.quick, pytest.mark.vllm_interface, pytest.mark.uses("impl/")],
+    ("kvledger", 2): [pytest.mark.vllm_interface],
+    ("kvledger-direct", 1): [pytest.mark.quick],
+}
 SCENARIO_RUNS = [
-    pytest.param(mode, depth, scenario, id=f"{scenario.name}-{mode}-{depth}")
+    pytest.param(
+        mode, depth, scenario, id=f"{scenario.name}-{mode}-{depth}", marks=SCENARIO_MARKS.get((mode, depth), ())
+    )
     for mode, depths in DEPTHS.items()
     for depth in depths
     for scenario in SCENARIOS
@@ -24,7 +33,7 @@ SCENARIO_RUNS = [
 ]
 MACHINE_RUNS = [
     *(
-        (mode, name, depth)
+        pytest.param(mode, name, depth, marks=pytest.mark.short if (mode, name) == ("kvledger", "everything") else ())
         for mode in ("kvledger", "kvledger-direct")
         for name in machines.MACHINES
         for depth in (1, 2)
@@ -59,6 +68,7 @@ def test_scenario_breaks_nothing_with_a_secret(scenario, tmp_path):
     assert violation is None, violation.story
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "name", "depth"), MACHINE_RUNS)
 def test_machine_finds_nothing(mode, name, depth):
     machine = machines.machine_for(name, find(mode), shapes=machines.shapes_of(depth))
@@ -69,6 +79,7 @@ def test_machine_finds_nothing(mode, name, depth):
     assert name != "damage" or machine.tally.seen["damaged object read"] >= 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("mode", "name", "depth"),
     [
@@ -104,6 +115,7 @@ def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
         assert violation.name == name
 
 
+@pytest.mark.long
 def test_machines_reach_what_they_are_for():
     """A run in which nothing happens proves nothing."""
     seen: set[str] = set()

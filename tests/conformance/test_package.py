@@ -22,6 +22,8 @@ from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import loading, venvs
 from kvledger_conformance.usage import UsageError
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 SUITE = ROOT / "conformance"
 EXTRA = '{"master_address": "{address}"}'
@@ -369,6 +371,7 @@ def test_extra_names_the_suite_at_its_version():
     ]
 
 
+@pytest.mark.short
 def test_tested_releases_are_the_documented_ones():
     assert f"tested with vLLM {loading.TESTED}" in (ROOT / "docs/reference/conformance.md").read_text()
 

@@ -22,6 +22,7 @@ FLIP = NAMED["one bit of an object flips"]
 RECALL = NAMED["a prompt is computed, forgotten and asked for again"]
 
 
+@pytest.mark.vllm_interface
 @from_0_35
 def test_a_request_arrives_and_ends_between_a_schedule_and_its_output(monkeypatch):
     with driving(targets.KVLEDGER, compat.Shape()) as driver:
@@ -64,6 +65,7 @@ def test_a_reset_that_waits_for_a_held_put_by_design_is_no_finding():
         replay(targets.VLLM, scenario.shape, scenario.script)
 
 
+@pytest.mark.vllm_interface
 def test_an_offloading_connector_that_does_not_wait_for_its_copies_is_found(monkeypatch):
     script: Script = [
         {"do": "hold", "rank": 0, "operation": "put"},

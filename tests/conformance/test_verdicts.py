@@ -138,6 +138,7 @@ def test_a_right_connector_breaks_nothing_in_a_whole_run(run, name):
     assert status == cli.EXIT_HOLDS, text
 
 
+@pytest.mark.long
 def test_kvledger_named_as_a_class_breaks_nothing(run):
     status, text, result = run(KVLEDGER_AS_CLASS)
     assert status == cli.EXIT_HOLDS, text

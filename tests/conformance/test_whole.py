@@ -17,6 +17,8 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
 from tests.formal.twins.shares_as_copies import put_back
 
+pytestmark = pytest.mark.long
+
 ATTENTION = 2
 """The first seed whose batch draws plain attention, see `workloads.TURNS`."""
 SHARES = [scenario for scenario in SCENARIOS if scenario.shape.heads == 1]

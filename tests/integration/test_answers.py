@@ -10,6 +10,8 @@ from kvledger_conformance.engine.compat import STATE
 from tests.support.late_sibling import BESIDE_LATE_SIBLING, LateSibling
 from tests.support.releases import since, until
 
+pytestmark = pytest.mark.vllm_interface
+
 PROMPT = list(range(100, 106))
 RECURRENT, WINDOW = {"windows": (None, STATE)}, {"windows": (None, 8)}
 

@@ -15,6 +15,8 @@ from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, SHAPE
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.mooncake_interface
+
 MODELS = {
     "dense": {},
     "window": {"windows": (None, 8)},

@@ -418,6 +418,7 @@ raise RuntimeError("operator torchvision::nms does not exist")
 """
 
 
+@pytest.mark.long
 def test_the_doctor_names_a_package_that_stops_vllm_and_prints_only_its_findings(tmp_path):
     """As PyPI's torchvision does beside a torch for CPU."""
     (tmp_path / "torchvision").mkdir()

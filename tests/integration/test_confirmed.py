@@ -13,6 +13,8 @@ from kvledger_conformance.properties import WRONG_KV
 from tests.support.live import PROMPT
 from tests.support.releases import since, until
 
+pytestmark = pytest.mark.vllm_interface
+
 DOCUMENT = list(range(100, 154))
 KINDS = {
     "staged": {},

@@ -10,6 +10,8 @@ from kvledger.runtime import background
 from tests.support.limits import HANG_S
 from tests.support.ranks import hold
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 PROMPT_A = list(range(100, 120))
 PROMPT_B = list(range(200, 220))
 
@@ -165,6 +167,7 @@ class TestLookups:
         engine.assert_idle()
 
     def test_blocks_of_the_local_hit_are_probed_once_a_minute_only(self, engines):
+        # The search for format 1 would add keys to each miss.
         engine = engines(read_format_1=False)
         engine.serve("a", PROMPT_A)
         for name, keys in (("b", 5 + 4), ("c", 4)):

@@ -25,6 +25,8 @@ from tests.support.processes import wait_until
 from tests.support.secret_files import FIRST, write_secrets
 from tests.support.stores import client_of, put_bytes
 
+pytestmark = pytest.mark.mooncake_interface
+
 BLOCK = 4
 NUMBERS = itertools.count()
 SIZE = {"num_blocks": 100, "max_model_len": 128}

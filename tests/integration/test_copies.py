@@ -21,6 +21,8 @@ from tests.support.earlier import unpack
 from tests.support.live import live_engine
 from tests.support.releases import until
 
+pytestmark = pytest.mark.vllm_interface
+
 PROMPT = list(range(100, 117))
 HYBRID = {"windows": (None, STATE), "ranks": 4, "heads": 2}
 LATENT_HYBRID = {"windows": (None, STATE), "ranks": 4, "heads": 8, "latent": True}
@@ -155,6 +157,7 @@ def old_store(store, tmp_path_factory):
     return store
 
 
+@pytest.mark.long
 @until(35)  # kvledger 0.3.0 refuses later releases
 @pytest.mark.parametrize("name", OF_0_3_0)
 def test_only_engines_that_had_the_fault_lose_their_objects_of_0_3_0(old_store, name):

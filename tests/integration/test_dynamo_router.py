@@ -16,6 +16,8 @@ from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.packages import DYNAMO, folder_with
 from tests.support.processes import wait_until
 
+pytestmark = [pytest.mark.long, pytest.mark.covers("impl/kvledger/observe/events.py")]
+
 BLOCK = 4
 
 

@@ -18,6 +18,8 @@ from tests.support.late_sibling import TWO_KVLEDGERS
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 
 @pytest.fixture
 def start(engines, monkeypatch):

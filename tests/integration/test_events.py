@@ -21,6 +21,8 @@ from tests.support.ranks import hold
 from tests.support.router import Publisher, Router
 from tests.unit.identity.engines import make_adapter
 
+pytestmark = pytest.mark.vllm_interface
+
 BLOCK = 4
 
 

@@ -14,7 +14,7 @@ from tests.support.limits import HANG_S
 from tests.support.processes import environment, running
 
 NO_HOSTS = why_not()
-pytestmark = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
+pytestmark = [pytest.mark.long, pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)]
 
 ENGINE = """
 import socket, sys

@@ -18,10 +18,13 @@ from tests.support import live
 from tests.support.live import live_engine, on_embedded
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.starts_first
+
 AT_ONCE, HIT = 4, 16
 NOTICED_S, RECOVERED_S = 3.0, 90.0
 NO_HANG_S = 20.0
 """A call to a frozen master takes 30 s."""
+# No kernel runs, so computing takes no time, and every load would be declined.
 ENGINE = {"num_blocks": 129, "max_num_batched_tokens": 512, "lookup_wait_s": 0.01, "decline_slow_loads": False}
 
 

@@ -12,6 +12,8 @@ from kvledger.settings.loading import load_settings
 from tests.support.pods import Fleet, of_chart, of_compose
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.long
+
 ROUND_TRIP = """
 import os
 from kvledger.cli.doctor import round_trip

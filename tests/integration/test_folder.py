@@ -115,6 +115,7 @@ def test_what_a_full_store_refuses_still_gets_its_files(with_folder, folder):
     assert (engine.stored_keys(), len(keys_in(folder))) == ([], BLOCKS)
 
 
+@pytest.mark.long
 def test_on_a_full_volume_four_ranks_hit_the_last_30_prompts(with_folder, folder):
     """The volume holds 48 prompts."""
     prompts = [random_prompt(seed) for seed in range(80)]

@@ -1,9 +1,13 @@
 """A store that is full is in its normal state: saving goes on, and what is youngest stays."""
 
+import pytest
+
 from bench import pressure
 from harness.faults import Fault
 from kvledger.mooncake.codes import Code
 from tests.support.live import PROMPT
+
+pytestmark = pytest.mark.mooncake_interface
 
 FORWARD_S = 0.03
 """Long enough for the store to keep up while other tests have the CPU: what a request has not stored in time is not stored."""

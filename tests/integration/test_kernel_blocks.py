@@ -1,6 +1,10 @@
 """An engine whose blocks vLLM has split without notice does not use the store."""
 
+import pytest
+
 from kvledger_conformance.engine import compat
+
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
 
 
 def test_a_rank_compares_its_tensors_with_the_namespace(engines, monkeypatch):

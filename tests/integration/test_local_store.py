@@ -42,6 +42,8 @@ from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
 from tests.support.processes import environment, frozen, python
 
+pytestmark = pytest.mark.starts_first
+
 MIB = 1 << 20
 
 

@@ -16,6 +16,8 @@ from tests.support.limits import HANG_S
 from tests.support.live import live_engine
 from tests.support.processes import wait_until
 
+pytestmark = [pytest.mark.long, pytest.mark.starts_first]
+
 OUTAGE_S, RECOVERED_S = 25.0, 60.0
 CHATS, TURNS, TURN_TOKENS = 4, 5, 16
 SHAPE = {"num_blocks": 257, "max_model_len": 128, "max_num_batched_tokens": 512}

@@ -26,6 +26,8 @@ from tests.support.calls import with_calls
 from tests.support.pictures import make_idefics, prompt
 from tests.support.workers import Worker
 
+pytestmark = pytest.mark.vllm_interface
+
 
 @pytest.fixture(scope="module")
 def front(tmp_path_factory):

@@ -12,6 +12,8 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Kind, Result
 from tests.support.ranks import OBJECT_BYTES, Rank, job, make_settings, same_block
 
+pytestmark = pytest.mark.mooncake_interface
+
 
 def load_after_a_bit_flipped(master: str) -> dict[str, Any]:
     """This process owns the store's memory, so it can change the second of three objects in place."""

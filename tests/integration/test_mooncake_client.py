@@ -26,6 +26,8 @@ from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
 from tests.support.processes import python
 
+pytestmark = pytest.mark.mooncake_interface
+
 MIB = 1 << 20
 BUFFER = 4 * MIB
 

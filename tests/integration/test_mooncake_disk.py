@@ -26,6 +26,8 @@ from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.stores import Objects, files_in, store_service
 
+pytestmark = [pytest.mark.mooncake_interface, pytest.mark.starts_first]
+
 MIB = 1 << 20
 SOME = list(range(8))
 

@@ -23,6 +23,8 @@ from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES
 from tests.support.plans import full, make_plan, sliding
 
+pytestmark = pytest.mark.mooncake_interface
+
 PROBES = hasattr(import_store().MooncakeDistributedStore, "batch_probe_key")
 
 

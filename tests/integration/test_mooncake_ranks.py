@@ -9,6 +9,8 @@ from vllm.platforms import current_platform
 from kvledger.errors import ConfigError
 from kvledger.mooncake.host.installed import import_store
 
+pytestmark = pytest.mark.mooncake_interface
+
 DEVICES = ["mlx5_3", "mlx5_1", "mlx5_4,mlx5_5"]
 
 

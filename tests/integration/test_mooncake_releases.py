@@ -11,6 +11,8 @@ from scripts.mooncake_release import TIMEOUT_S, WHEEL
 from tests.support.limits import HANG_S
 from tests.support.processes import environment
 
+pytestmark = pytest.mark.mooncake_interface
+
 NEWEST = "0.3.14"
 
 KEPT = """

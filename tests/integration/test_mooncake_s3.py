@@ -12,9 +12,11 @@ from tests.support.live import live_engine
 from tests.support.processes import wait_until
 from tests.support.stores import store_service
 
-pytestmark = pytest.mark.skipif(
-    Version(installed_distribution()[1]) < Version("0.3.14"), reason="needs Mooncake 0.3.14"
-)
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.mooncake_interface,
+    pytest.mark.skipif(Version(installed_distribution()[1]) < Version("0.3.14"), reason="needs Mooncake 0.3.14"),
+]
 
 MASTER_FLAGS = (
     "--eviction_high_watermark_ratio=0.865",
@@ -54,6 +56,7 @@ def engine_on_new_store(folder, bucket):
         }
         with store_service(folder / "store.log", variables, **settings) as owner:
             assert owner.poll() is None, (folder / "store.log").read_text()
+            # No kernel runs, so computing takes no time, and every load would be declined.
             with live_engine(master, decline_slow_loads=False) as engine:
                 yield engine
 

@@ -17,6 +17,8 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.support.live import FaultyConnector
 from tests.support.releases import since
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 PROMPT = list(range(100, 123))
 OF_A_PRODUCER = [one for one in SCENARIOS if one.id.startswith("async/producer-")]
 NO_LOOKUPS = {"enable_lookup": False}

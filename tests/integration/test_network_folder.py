@@ -18,6 +18,8 @@ from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
 from tests.support.watched import file_of
 
+pytestmark = pytest.mark.long
+
 HIT, BLOCKS, PAGE = 16, 5, 4096
 HERE, THERE = HOSTS = 0, 1
 FROZEN_S = 60.0

@@ -14,6 +14,8 @@ from tests.support.live import PROMPT
 from tests.support.workers import Worker
 from tests.unit.identity.engines import make_adapter
 
+pytestmark = pytest.mark.vllm_interface
+
 OTHER_PROMPT = list(range(200, 220))
 FULL = 16
 

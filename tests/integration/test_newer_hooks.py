@@ -22,6 +22,8 @@ from tests.support.ranks import hold
 from tests.support.releases import since
 from tests.unit.refusals import refuses
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 
 def configure(monkeypatch: pytest.MonkeyPatch, change: Callable[[Any], None]) -> None:
     """Changes vLLM's configuration for the engines that follow."""

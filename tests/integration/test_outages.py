@@ -21,6 +21,8 @@ from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.relay import relay_to
 
+pytestmark = [pytest.mark.long, pytest.mark.starts_first]
+
 RECOVERED_S = 60.0
 """Longest time from the store's return to the first hit."""
 QUICK: dict[str, Any] = {"breaker_open_s": 0.2, "lookup_timeout_s": 0.5, "retry_backoff_s": 0.05}

@@ -13,6 +13,8 @@ from tests.support.late_sibling import BESIDE_LATE_SIBLING, TWO_KVLEDGERS, LateS
 from tests.support.live import PROMPT
 from tests.support.ranks import hold
 
+pytestmark = pytest.mark.vllm_interface
+
 KEY = "kvledger_receipt"
 ASKS = {"kvledger": {"receipt": True}}
 LONGER = [*PROMPT, *range(300, 312)]

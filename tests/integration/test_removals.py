@@ -10,6 +10,8 @@ from kvledger.scheduler.conversations.notes import Notes
 from kvledger.scheduler.conversations.removals import Removals
 from tests.support.stores import client_of, put_bytes
 
+pytestmark = pytest.mark.mooncake_interface
+
 
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):

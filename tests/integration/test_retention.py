@@ -30,6 +30,8 @@ from tests.support.releases import since
 from tests.support.secret_files import FIRST, SECOND, write_secrets
 from tests.support.stores import client_of, put_bytes
 
+pytestmark = pytest.mark.mooncake_interface
+
 NUMBERS = itertools.count()
 LONGER = [*PROMPT, *range(8)]
 BLOCK_BYTES = len(LAYERS) * SHAPE.block_size * 8
@@ -153,6 +155,7 @@ def test_sealed_objects_are_kept_and_a_change_of_the_secret_keeps_the_new_object
     assert (stored(before), stored(during), len(kept), len(moved)) == (kept, moved, 5, 5)
 
 
+@pytest.mark.vllm_interface
 def test_hints_retain_and_release(engines, evict):
     engine = engines()
     kept = serve(engine, PROMPT, kv_hints=hints((RETAIN, {"lease_id": "a", "ttl_s": 600})))
@@ -163,6 +166,7 @@ def test_hints_retain_and_release(engines, evict):
     assert (stored(engine), len(kept), len(released)) == (kept, 5, 10)
 
 
+@pytest.mark.vllm_interface
 def test_hints_take_the_session_as_their_lease_and_invalidate_only_their_own_protection(engines, evict):
     engine = engines()
     shared = serve(engine, PROMPT, kv_hints=hints((RETAIN, {})), session_id="stays")
@@ -302,6 +306,7 @@ def test_a_wrong_hint_is_skipped_and_counted(envelope):
     assert (read_hints(envelope, None, counted).retain, counted.counts()) == ({}, {"request hint ignored": 1})
 
 
+@pytest.mark.vllm_interface
 @since(35)
 def test_hints_mean_what_they_mean_to_vllm():
     from vllm.v1.kv_offload.cpu.hints import parse_cpu_actions

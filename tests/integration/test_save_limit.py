@@ -17,6 +17,8 @@ from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import Shape
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.mooncake_interface
+
 STORE_BYTES, BLOCK_BYTES, BLOCK = 16 << 20, 32 << 10, 16
 STORE_TOKENS = STORE_BYTES // BLOCK_BYTES * BLOCK
 """So many tokens have as many bytes as the store's memory."""

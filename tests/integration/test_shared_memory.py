@@ -39,6 +39,8 @@ from tests.support.limits import HANG_S
 from tests.support.processes import frozen, wait_until
 from tests.support.ranks import OBJECT_BYTES, job, same_block
 
+pytestmark = [pytest.mark.mooncake_interface, pytest.mark.starts_first]
+
 KEYS = KeySpace(namespace="ns")
 ALL = list(range(ranks.BLOCKS))
 

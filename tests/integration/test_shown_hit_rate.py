@@ -19,6 +19,8 @@ from tests.integration.test_siblings import Both, Sibling, beside_sibling
 from tests.support.live import PROMPT
 from tests.support.processes import wait_until
 
+pytestmark = pytest.mark.vllm_interface
+
 
 class Server:
     """vLLM's logger, which hears an engine's outputs as in a front end."""

@@ -7,12 +7,15 @@ import logging
 from collections import Counter
 from contextlib import closing
 
+import pytest
 import vllm
 
 from kvledger.observe.start_lines import StartLines
 from tests.support.fleets import fleet
 from tests.support.releases import since
 from tests.support.secret_files import FIRST
+
+pytestmark = pytest.mark.vllm_interface
 
 logger = logging.getLogger("kvledger.connector")
 

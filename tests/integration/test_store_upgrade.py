@@ -22,6 +22,8 @@ from tests.support.fleets import faults_of, write_object
 from tests.support.formats import writing_format_1
 from tests.support.live import PROMPT, live_engine
 
+pytestmark = pytest.mark.starts_first
+
 HIT = 16
 OTHERS = [list(range(start, start + 20)) for start in range(200, 320, 20)]
 HYBRID: dict[str, Any] = {"windows": (None, STATE)}

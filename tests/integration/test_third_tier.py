@@ -151,9 +151,22 @@ class Failure:
         raise (self.error or OSError)(EIO, "the test's failure")
 
 
-@pytest.mark.parametrize("error", [OSError, ConnectionError, RuntimeError, pytest.param(None, id="hangs")])
-@pytest.mark.parametrize("method", ["open", "has_each", "read_each", "write_new", "touch_each"])
-@pytest.mark.parametrize("position", ["first", "last"])
+FAILURES = [
+    pytest.param(
+        position,
+        method,
+        error,
+        id=f"{position}-{method}-{error.__name__ if error else 'hangs'}",
+        marks=pytest.mark.short if (position, error) == ("last", RuntimeError) else (),
+    )
+    for position in ("first", "last")
+    for method in ("open", "has_each", "read_each", "write_new", "touch_each")
+    for error in (OSError, ConnectionError, RuntimeError, None)
+]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("position", "method", "error"), FAILURES)
 def test_a_failing_tier_costs_only_its_own_hits(request, engines, folder, monkeypatch, position, method, error):
     """The first writable tier borrows the staging rows of each save, and the other tiers copy from the memory."""
     if position == "first":

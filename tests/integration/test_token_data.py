@@ -3,12 +3,15 @@
 import copy
 import dataclasses
 
+import pytest
 from vllm.config import AuxOutputConfig, VllmConfig
 from vllm.v1.engine import EngineCoreOutput
 
 from kvledger.cache.token_data import HARMLESS_SECTIONS
 from kvledger_conformance.engine.compat import RELEASE
 from tests.support.live import PROMPT, FaultyConnector
+
+pytestmark = pytest.mark.vllm_interface
 
 
 class WithRoutedExperts(FaultyConnector):

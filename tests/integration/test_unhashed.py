@@ -20,6 +20,8 @@ from tests.support.cores import give_core
 from tests.support.live import PROMPT
 from tests.unit.identity.engines import make_adapter
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 SHIFTED = {"kv_transfer_params": {"mrope_position_delta": -18}}
 
 

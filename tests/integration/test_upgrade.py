@@ -25,6 +25,8 @@ from tests.support.releases import until
 from tests.support.secret_files import FIRST, write_secrets
 from tests.unit.identity.engines import make_adapter
 
+pytestmark = pytest.mark.long
+
 FORMAT_1, FORMAT_2 = "b7d0c5a", "3b29f12"
 RELEASE_0_6, RELEASE_0_7 = LATEST = "44b12d83", "1175ceb7"
 PROMPT = list(range(100, 117))

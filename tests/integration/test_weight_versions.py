@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.live import PROMPT, LiveEngine
 
+pytestmark = pytest.mark.vllm_interface
+
 RUN = "run-7"
 
 

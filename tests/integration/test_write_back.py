@@ -13,6 +13,8 @@ from tests.support.limits import HANG_S
 from tests.support.live import PROMPT
 from tests.support.ranks import hold
 
+pytestmark = pytest.mark.vllm_interface
+
 BLOCK = 4
 
 

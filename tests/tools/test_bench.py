@@ -19,6 +19,8 @@ from bench.sections import SECTIONS
 from bench.sides import BASELINE, BASELINE_COMMIT, OWN_CACHE, TITLES
 from scripts import generated
 
+pytestmark = [pytest.mark.long, pytest.mark.starts_first, pytest.mark.covers("bench/")]
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 RESULTS = ROOT / "bench" / "results"
 

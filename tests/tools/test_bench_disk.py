@@ -9,6 +9,8 @@ from bench import __main__ as command
 from bench.comparison import BASELINE, MEASURED, Comparison
 from bench.peers.answers import Answer, Answers, table
 
+pytestmark = pytest.mark.covers("bench/")
+
 HIT = Answer(ms=100.0, token="a", logprob=-1.0, hit_share=1.0)
 
 

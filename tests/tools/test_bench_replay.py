@@ -19,7 +19,11 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 
 # The threads of the in-tree connector can only be ended with SystemExit.
-pytestmark = pytest.mark.filterwarnings("ignore:Exception in thread KVCacheStore")
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.covers("bench/"),
+    pytest.mark.filterwarnings("ignore:Exception in thread KVCacheStore"),
+]
 QUIET = Options(quick=True, say=lambda _: None)
 LONG = 80
 ARRIVALS = [Arrival(0, range(LONG), 64), Arrival(0.001, range(LONG + 2), 0), Arrival(0.002, [0, 1, 2, 99], 0)]
@@ -64,6 +68,7 @@ def test_a_prompt_that_is_longer_than_the_usual_cache_has_room_for_its_states(mo
     assert replay_at_random(case, arrivals).hits == POOL_BLOCKS
 
 
+@pytest.mark.mooncake_interface
 @pytest.mark.parametrize(("pause_s", "leased"), [(0, 800), (60, 0)])
 @pytest.mark.parametrize("side", SIDES)
 def test_a_lease_ends_in_the_time_of_the_trace(side, pause_s, leased):
@@ -80,6 +85,7 @@ def test_the_in_tree_connector_starts_on_the_smallest_store():
     assert replay_at_random(fleet.Case(side=IN_TREE, model="llama", blocks=1, engines=2), ARRIVALS).hits == LONG + 3
 
 
+@pytest.mark.mooncake_interface
 @pytest.mark.parametrize("model", ["qwen3.5", "gemma-4"])
 @pytest.mark.parametrize("side", SIDES)
 def test_a_store_holds_as_many_hybrid_prompts_for_both_connectors(side, model):

@@ -12,6 +12,8 @@ from bench.harness import IN_TREE
 from bench.stores import counted, installed
 from kvledger.mooncake.host.installed import master_binary
 
+pytestmark = [pytest.mark.mooncake_interface, pytest.mark.covers("bench/")]
+
 
 class Real:
     """The calls of Mooncake's client that matter here."""

@@ -13,6 +13,8 @@ from bench.harness import Findings
 from bench.replay import agents, trace
 from bench.replay.arrival import Arrival
 
+pytestmark = pytest.mark.covers("bench/")
+
 TEXT = """{"timestamp": 1500, "input_length": 1536, "output_length": 0, "hash_ids": [7, 5, 8]}
 {"timestamp": 0, "input_length": 1100, "output_length": 20, "hash_ids": [7, 8, 9]}
 """

@@ -29,6 +29,8 @@ from tests.support.charts import (
 )
 from tests.support.processes import python
 
+pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
+
 OLDEST, NEWEST = "1.27", "1.37"
 ROLES = ("master", "owners", "engines")
 GIB = 1 << 30

@@ -13,6 +13,8 @@ from kvledger.settings.loading import load_settings
 from tests.support.charts import CHART, DEPLOY, RefusedError, compose, container, output, pod, render, started_with
 from tests.tools.test_chart import EVERYTHING, GIB, OF_ROLE, ROLES, settings, validate
 
+pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
+
 WATERMARK = 0.865
 TEXTS = [
     "1.10",
@@ -136,6 +138,7 @@ def test_only_engines_see_gpus(default):
     assert hidden == ["void", "void", None]
 
 
+@pytest.mark.short
 def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(default):
     flag = " ".join(EVICTION_FLAGS)
     assert f"={WATERMARK} " in flag
@@ -150,6 +153,7 @@ def test_every_master_that_is_shipped_or_documented_evicts_before_it_refuses(def
     assert [command for command in commands if flag not in command] == []
 
 
+@pytest.mark.short
 @pytest.mark.parametrize("file", ["1-engine.yaml", "8-engines.yaml", "64-engines.yaml"])
 def test_an_example_follows_the_arithmetic_of_its_page(file):
     manifests = render({}, "--values", CHART / "examples" / file)

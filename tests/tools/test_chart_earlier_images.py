@@ -10,6 +10,8 @@ from tests.support.charts import CHART, compose, render, started_with
 from tests.support.earlier import RELEASES, run_with
 from tests.tools.test_chart_commands import with_values
 
+pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
+
 WITH_CHART = RELEASES[1:]
 WITH_DISK = RELEASES[RELEASES.index("a9fd6cd") :]
 WITH_SECRET = RELEASES[RELEASES.index("e2db1c6") :]

@@ -12,6 +12,8 @@ from tests.support.charts import CHART, REQUIRED
 from tests.support.cluster import Cluster
 from tests.support.earlier import unpack
 
+pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
+
 ROLE = "app.kubernetes.io/component"
 NODES = {"plain": None, "a1": "nvidia.com/gpu", "a2": "nvidia.com/gpu", "b1": "team"}
 """Each node's taint. A tainted node has GPUs. The first letter of a node's name is its label `pool`."""

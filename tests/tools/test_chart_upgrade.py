@@ -8,6 +8,8 @@ from tests.support.earlier import unpack
 from tests.tools.test_chart import EVERYTHING
 from tests.tools.test_chart_earlier_images import VOLUME
 
+pytestmark = [pytest.mark.long, pytest.mark.short, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
+
 VALUES = {
     "defaults": {},
     "everything": EVERYTHING,

@@ -22,6 +22,8 @@ from scripts.gpu_check.caches import ORDERS, Cache
 from scripts.gpu_check.figures import figure
 from tests.support.cuda_driver import Driver
 
+pytestmark = pytest.mark.long
+
 CPU = torch.device("cpu")
 SCRIPT = unpack.ROOT / "scripts/gpu-check.sh"
 

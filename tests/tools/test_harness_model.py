@@ -38,6 +38,7 @@ def hub(tmp_path: Path) -> Iterator[dict[str, str]]:
         yield unset | {"HF_ENDPOINT": address, "HF_HOME": str(tmp_path / "hub")}
 
 
+@pytest.mark.long
 def test_a_model_in_the_cache_needs_no_network(hub: dict[str, str], tmp_path: Path) -> None:
     """And what is made of it for two ranks is made once, in two lines."""
     repository = tmp_path / "hub" / "hub" / f"models--{NAME.replace('/', '--')}"

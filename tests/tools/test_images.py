@@ -19,6 +19,8 @@ from scripts import mooncake_release
 from scripts.images import caller
 from scripts.images.buildah import ROOT
 
+pytestmark = pytest.mark.covers("Dockerfile", "pyproject.toml", "scripts/images/")
+
 # After `import pip`, this process could no longer import setuptools, which vLLM needs.
 PIP = str(importlib.metadata.distribution("pip").locate_file("pip"))
 DOCKERFILE = (ROOT / "Dockerfile").read_text(encoding="utf-8").replace("\\\n", "")
@@ -100,6 +102,7 @@ def test_check_has_the_files_of_its_stages_and_needs_no_git(tmp_path: Path) -> N
     assert all(os.access(folder / command, os.X_OK) for command in ended.stdout.split())
 
 
+@pytest.mark.long
 def test_serve_installs_kvledger_from_its_own_files(tmp_path: Path) -> None:
     folder, path = copy_files("serve", tmp_path), python_with(tmp_path, "*")
     offline = {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}  # pip reads 0 as yes

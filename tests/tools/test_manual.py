@@ -18,6 +18,8 @@ from kvledger.cli.serve import split_arguments
 from kvledger.errors import ConfigError
 from tests.tools.test_references import LINK, ROOT, name, pages
 
+pytestmark = pytest.mark.uses("")
+
 FENCED = re.compile(r"^```(\w*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 INDENTED = re.compile(r"(?:^    .*\n)+", re.MULTILINE)
 INLINE = re.compile(r"`([^`\n]+)`")

@@ -24,6 +24,8 @@ from kvledger_conformance.engine.compat import Shape, make_config
 from tests.support.programs import program
 from tests.tools.test_references import anchors
 
+pytestmark = pytest.mark.covers("deploy/")
+
 ROOT = Path(__file__).resolve().parents[2]
 RULES = ROOT / "deploy/prometheus-alerts.yml"
 DASHBOARD = ROOT / "deploy/grafana-dashboard.json"

@@ -2,10 +2,13 @@
 
 import re
 
+import pytest
 import yaml
 
 from tests.support.ray_form import ray_labels, ray_name
 from tests.tools.test_monitoring import PREFIX, QUERIES, RULES, promtool
+
+pytestmark = pytest.mark.covers("deploy/")
 
 NODE = {"job": "ray", "instance": "node:8080"}
 GROUPS = {group["name"]: group["rules"] for group in yaml.safe_load(RULES.read_text())["groups"]}

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.uses("")
+
 ROOT = Path(__file__).resolve().parents[2]
 CONTRACT, FOUND = "impl/kvledger/vllm_glue/vllm-contract.md", "conformance/upstream/README.md"
 

@@ -79,7 +79,7 @@ def test_a_second_run_must_pass_and_later_stages_run_anyway(project, second):
 @pytest.mark.parametrize(
     ("file", "text"),
     [
-        ("formal/refinement/test_a.py", FAILS_ONCE),
+        ("test_a.py", f"import pytest\n@pytest.mark.no_second_run\n{FAILS_ONCE}"),
         ("test_a.py", FAILS_ONCE.replace("by chance", "wrong KV: turn 2")),
         ("test_a.py", "def same_block(): return runs('it') > 1\ndef test_it(): assert same_block()"),
         ("test_a.py", "def check():\n poisoned = runs('it') < 2\n assert not poisoned\ndef test_it(): check()"),

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 from types import SimpleNamespace
 
 import hypothesis.core
@@ -11,7 +12,7 @@ import pytest
 from conformance.model import main, manifest
 from kvledger.settings import releases
 from scripts import selection, stages
-from scripts.selection import CHECKS, ROOT
+from scripts.selection import ROOT
 from tests import conftest
 from tests.support.programs import VENV, program
 
@@ -63,21 +64,47 @@ def test_a_commit_with_an_edited_or_new_file_is_dirty(tmp_path):
     assert selection.commit(tmp_path) == f"{clean}-dirty"
 
 
-@pytest.mark.parametrize(
-    ("name", "deep", "long"),
-    [
-        ("tests/integration/test_hits.py::test_x", False, False),
-        ("tests/integration/test_hits.py::test_x", True, True),
-        ("tests/real/e2e/test_served.py::test_x", False, True),
-        ("tests/real/e2e/test_restart.py::test_x", False, False),
-    ],
-)
-def test_which_tests_are_long(name, deep, long):
-    assert selection.is_long(name, deep=deep) == long
+SAMPLES = {
+    "unit": ("unit/test_keys.py", ""),
+    "integration": ("integration/test_hits.py", ""),
+    "deep": ("integration/test_deep.py", "pytest.mark.deep"),
+    "tools": ("tools/test_images.py", ""),
+    "chart": ("tools/test_chart.py", "pytest.mark.long, pytest.mark.covers('deploy/')"),
+    "bench": ("tools/test_bench.py", "pytest.mark.long, pytest.mark.uses('deploy/')"),
+    "tours": ("formal/refinement/test_tours.py", "pytest.mark.long, pytest.mark.starts_first"),
+    "served": ("real/e2e/test_served.py", ""),
+    "restart": ("real/e2e/test_restart.py", "pytest.mark.short"),
+}
+"""The tests of a small project: the name of each, its file, and the file's markers."""
 
 
-SHORT = {"unit": "unit/test_keys.py", "integration": "integration/test_hits.py", "tools": "tools/test_images.py"}
-LONG = {"chart": "tools/test_chart.py", "tours": "formal/refinement/test_tours.py", "served": "real/e2e/test_served.py"}
+@pytest.fixture
+def collect(tmp_path):
+    """Returns the tests of `SAMPLES` that our `conftest.py` chooses, in their order."""
+    for name, (file, marks) in SAMPLES.items():
+        write(tmp_path, f"tests/{file}", f"import pytest\npytestmark = [{marks}]\ndef test_{name}(): pass\n")
+    write(tmp_path, "pytest.ini", "")
+    write(tmp_path, "conftest.py", "from scripts import selection\nselection.changed_files = lambda file: [file]\n")
+
+    def names(*options):
+        command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--collect-only", "-q", *options]
+        variables = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        done = subprocess.run(
+            command, cwd=tmp_path, env=variables, check=True, capture_output=True, text=True, timeout=120
+        )
+        return re.findall(r"::test_(\w+)", done.stdout)
+
+    return names
+
+
+def test_folders_and_markers_decide_which_tests_are_long(collect):
+    assert set(collect("--ci")) == {"unit", "integration", "tools", "restart"}
+    assert set(collect("--long")) == {"deep", "chart", "bench", "tours", "served"}
+    assert set(collect("-m", "e2e or quick")) == {"unit", "served", "restart"}
+
+
+def test_a_file_that_takes_long_starts_first(collect):
+    assert collect("tests/unit", "tests/formal") == ["tours", "unit"]
 
 
 @pytest.mark.parametrize(
@@ -92,9 +119,22 @@ LONG = {"chart": "tools/test_chart.py", "tours": "formal/refinement/test_tours.p
         ("docs/guides/storage.md", set()),
     ],
 )
-def test_a_change_concerns_the_tests_of_its_part(file, concerned):
-    tests = {name: f"tests/{test}::test_x" for name, test in (SHORT | LONG).items()}
-    assert {name for name in tests if selection.is_concerned(tests[name], [file], is_long=name in LONG)} == concerned
+def test_a_change_concerns_the_tests_of_its_part(collect, file, concerned):
+    assert set(collect(f"--since={file}")) == concerned
+
+
+@pytest.mark.parametrize(
+    ("file", "marker", "is_imported"),
+    [
+        ("unit/test_keys.py", "quick", True),
+        ("conformance/test_kvledger.py", "quick", True),
+        ("integration/test_hits.py", "quick", False),
+        ("integration/test_hits.py", "not quick", True),
+    ],
+)
+def test_a_stage_imports_only_the_files_with_its_marker(file, marker, is_imported):
+    config = SimpleNamespace(option=SimpleNamespace(markexpr=marker))
+    assert (conftest.pytest_ignore_collect(ROOT / "tests" / file, config) is None) == is_imported
 
 
 def flat(lanes):
@@ -106,20 +146,19 @@ def test_a_change_of_the_model_adds_the_models():
     assert stages.ALL_MODELS.name not in flat(stages.changed("HEAD", ["impl/kvledger/runtime/health.py"]))
 
 
-def test_what_the_table_of_checks_names_exists():
-    rules = CHECKS["all_concerned_by"], CHECKS["short_concerned_by"]
-    lists = [CHECKS[name] for name in ("long", "always", "first", "no_second_run")]
-    for start in (start for starts in (*lists, *rules, *CHECKS["markers"].values()) for start in starts):
-        file, _, name = start.partition("::")
-        assert list(ROOT.glob(f"{file}*")), start
-        assert all(word in (ROOT / file).read_text() for word in re.findall(r"\w+", name)), start
-    paths = [path for rule in rules for paths in rule.values() for path in paths]
+def test_the_paths_that_folders_and_markers_name_exist():
+    paths = [f"tests/{name}" for name in selection.FOLDERS]
+    paths += [path for folder in selection.FOLDERS.values() for path in folder.covers + folder.uses]
+    for file in (ROOT / "tests").rglob("test_*.py"):
+        for arguments in re.findall(r"mark\.(?:covers|uses)\(([^)]*)\)", file.read_text(encoding="utf-8")):
+            paths += re.findall(r'"([^"]*)"', arguments)
+    assert "scripts/conda_python.sh" in paths
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
 def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
     assert hypothesis.core.global_force_seed is not None
-    config = SimpleNamespace(option=SimpleNamespace(hypothesis_seed=None), addinivalue_line=lambda *_: None)
+    config = SimpleNamespace(option=SimpleNamespace(hypothesis_seed=None))
     monkeypatch.setenv(selection.SEED_VARIABLE, "7")
     conftest.pytest_configure(config)
     assert config.option.hypothesis_seed == "7"
@@ -130,9 +169,13 @@ def test_the_seed_reaches_hypothesis_and_a_wrong_seed_is_refused(monkeypatch):
 
 def test_each_change_runs_each_link_of_the_chain_without_a_second_run():
     assert {"MC", "MCHazards", "no-pins"} <= {check.name for check in main.read(["--ci"])[1]}
-    for file in ("formal/proof/test_prove.py", "formal/refinement/test_single_slices.py", "real/gpu/test_connector.py"):
-        assert not selection.is_long(f"tests/{file}::test_x", deep=False)
-        assert selection.is_in(CHECKS["no_second_run"], f"tests/{file}::test_x")
+    files = [
+        f"tests/{file}.py"
+        for file in ("formal/proof/test_prove", "formal/refinement/test_single_slices", "real/gpu/test_connector")
+    ]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "--ci", "-m", "no_second_run", *files]
+    listed = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True, timeout=300).stdout
+    assert [file for file in files if f"{file}::" not in listed] == []
     commands = [(*stage.command, *stage.tests) for stage in flat(stages.each_change()).values()]
     assert ("scripts/cuda.sh", "tests/real/gpu/test_connector.py") in commands
     assert (*stages.MODELS, "--ci") in commands

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.uses("conformance/", "impl/kvledger/", "pyproject.toml")
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 EXTRA = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["test"]
 PINS = {pin.partition("==")[0]: pin for pin in EXTRA}

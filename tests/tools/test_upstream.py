@@ -30,6 +30,7 @@ def said() -> str:
     return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", SCRIPTS + ON_A_FIXED_VLLM)
 def test_a_script_sees_its_bug_unless_it_is_fixed(said, name):
     assert f"{name} ended with {int(name in ON_A_FIXED_VLLM)}\n" in said, said
@@ -41,6 +42,7 @@ def broken_by(target: str, title: str) -> str | None:
     return None if violation is None else violation.name
 
 
+@pytest.mark.long
 def test_the_scenario_of_a_page_shows_its_bug():
     with multiprocessing.get_context("spawn").Pool(1) as process:  # these bugs leave threads that never end
         for name in sorted(PAGES.keys() - {*SCRIPTS, *ON_A_REAL_ENGINE}):

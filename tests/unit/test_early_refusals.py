@@ -18,6 +18,8 @@ from kvledger_conformance.engine.compat import TINY_MODEL
 from tests.support.releases import until
 from tests.unit.refusals import refuses
 
+pytestmark = pytest.mark.vllm_interface
+
 OWN = {"kv_connector": plugin.NAME, "kv_role": "kv_both"}
 MASTER = {"master_server_address": "127.0.0.1:1"}
 MLA = {"model_type": "deepseek_v2", "kv_lora_rank": 32, "qk_rope_head_dim": 16}

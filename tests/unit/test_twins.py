@@ -16,6 +16,8 @@ from tests.formal.twins.edits import Edit, edits_of
 from tests.formal.twins.plugin import objection, with_twin
 from tests.formal.twins.tables import ENTRIES, TABLES, read_tables
 
+pytestmark = pytest.mark.uses("spec/mutants/", "conformance/refinement/twins/", "tests/formal/schedules/wrong.toml")
+
 ROOT = Path(__file__).parents[2]
 WITH_SCHEDULES = read_tables(*TABLES, ROOT / "tests/formal/schedules/wrong.toml")
 EDITED = {name: entry for name, entry in WITH_SCHEDULES.items() if "function" in entry}

@@ -40,4 +40,5 @@ def in_plain_sight() -> Iterator[None]:
 
 def drive(clock: Any) -> None:
     """The next engine's connectors measure time by `clock`."""
+    # Scripts count and hold each call to the store, and the self-tests would make calls of their own.
     DrivenConnector.parts = Parts(clock=clock, record_fence=StreamFence, self_tests=False)  # type: ignore[arg-type]

@@ -250,6 +250,7 @@ def test_a_missing_jar_is_one_sentence_with_a_remedy(
     assert "Remedy:" in capsys.readouterr().err
 
 
+@pytest.mark.long
 def test_one_real_run_with_json(tmp_path: Path) -> None:
     try:
         java.java(), java.jar()

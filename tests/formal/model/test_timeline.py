@@ -48,6 +48,7 @@ def test_the_good_model_holds_what_it_copies():
     assert "unsafe" not in {held.what for held in [*line._since, *(span[0] for span in line.spans)]}
 
 
+@pytest.mark.long
 def test_the_runner_writes_one_that_the_command_reads(tmp_path, capsys):
     file = tmp_path / "no-pins.json"
     assert main.main(["no-pins", "--timeline", str(file)]) == 0

@@ -10,6 +10,8 @@ from conformance.proof.solvers import SOLVERS
 from conformance.proof.world import Arbitrary
 from conformance.tla import tlc
 
+pytestmark = [pytest.mark.short, pytest.mark.starts_first]
+
 
 @pytest.mark.timeout(1200)
 def test_the_inductive_model_is_proved_by_both_solvers(capsys, tmp_path):

@@ -20,6 +20,8 @@ from conformance.proof.world import Arbitrary
 from conformance.tla import module as tla
 from conformance.tla import tlc
 
+pytestmark = pytest.mark.starts_first
+
 WRONG = {w["name"]: w for w in tomllib.loads((Path(__file__).parent / "wrong.toml").read_text())["wrong"]}
 (PROOF,) = obligations.load()
 SOURCE = tlc.find(f"{PROOF.module}.tla").read_text()
@@ -95,6 +97,7 @@ def assert_refused(broken, name, monkeypatch):
     assert wrong.shown
 
 
+@pytest.mark.short
 @pytest.mark.parametrize("name", BROKEN_RULES)
 def test_the_proof_needs_each_rule_of_confirmation(broken, name, monkeypatch):
     assert_refused(broken, name, monkeypatch)

@@ -140,6 +140,7 @@ def test_a_request_that_waits_for_the_same_blocks_goes_on():
         land_other_bytes(driver)
 
 
+@pytest.mark.vllm_interface
 def test_a_request_that_does_not_fit_beside_the_reserved_blocks_lets_others_pass():
     with stored(Shape(num_blocks=7, max_model_len=20), max_pinned_blocks=4) as driver:
         late_load(driver)

@@ -9,6 +9,8 @@ from conformance.tla import graph
 from tests.formal.twins.edits import Edit, put_in
 from tests.formal.twins.tables import ENTRIES
 
+pytestmark = pytest.mark.starts_first
+
 sliced = functools.cache(graph.export)
 
 

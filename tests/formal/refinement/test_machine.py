@@ -19,6 +19,8 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.transfer.context import RankContext
 from scripts.selection import SEED_VARIABLE
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = counterexamples.load()
 MADE_ANEW = ("no-pins", "hit-offered-again", "reset-keeps-keys")
 """Short runs of TLC: the kept traces are those that it finds now."""

@@ -8,6 +8,7 @@ from conformance.tla import graph
 LARGE = [pytest.param(name, marks=pytest.mark.deep) for name in tour.NIGHTLY]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["store", "load", *LARGE])
 def test_every_edge_is_taken(name):
     result = tour.tour(graph.export(name))

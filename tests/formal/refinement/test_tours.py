@@ -7,7 +7,8 @@ from conformance.refinement.twins import table as twins
 from conformance.refinement.twins.in_adapter import LEDGER_PATCHES
 from conformance.tla import cfg, configurations, graph
 
-pytestmark = pytest.mark.timeout(2700)  # TLC makes all graphs for the first test, beside five other processes
+# TLC makes all graphs for the first test, beside five other processes.
+pytestmark = [pytest.mark.long, pytest.mark.starts_first, pytest.mark.timeout(2700)]
 
 
 @pytest.fixture(scope="module")

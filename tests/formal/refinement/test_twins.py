@@ -4,6 +4,8 @@ import pytest
 
 from conformance.refinement.twins import table as twins
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("twin", twins.TWINS, ids=lambda t: t.id)
 def test_twin_is_killed(twin):

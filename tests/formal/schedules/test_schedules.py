@@ -14,6 +14,8 @@ from tests.formal.schedules.run import Run
 from tests.formal.schedules.sealed_run import SealedRun
 from tests.formal.twins.edits import put_in
 
+pytestmark = pytest.mark.starts_first
+
 SCHEDULES, RECORDED = {Run: 250, SealedRun: 60}, {Run: 40, SealedRun: 15}
 KINDS = pytest.mark.parametrize("kind", SCHEDULES, ids=["unsealed", "sealed"])
 FINDS, MOST_TRIES = 3, 400
@@ -95,11 +97,13 @@ def test_a_seed_repeats_its_schedule(kind):
     assert passing(kind, [number for _, number in recordings])[1] == recordings
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", WRONG)
 def test_several_schedules_find_a_wrong_version(name):
     assert len(finders(name)) == FINDS, f"too few of {MOST_TRIES} schedules find it; make its trouble more likely"
 
 
+@pytest.mark.long
 def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
     """One run of TLC serves both."""
     right = first(RECORDED[Run], right_runs(Run)[1]) | first(RECORDED[SealedRun], right_runs(SealedRun)[1])

@@ -25,6 +25,8 @@ from tests.support.processes import wait_until
 from tests.support.stores import client_of
 from tests.support.tiny_servers import TinyModel
 
+pytestmark = pytest.mark.starts_first
+
 MIB = 1 << 20
 NAN_TOKEN = 99
 SLOWEST_S = 120
@@ -177,6 +179,7 @@ def site(tmp_path, environment, forked_engines):
 # -- a healthy engine --------------------------------------------------------------
 
 
+@pytest.mark.short
 def test_a_healthy_engine_fires_no_alert_also_with_a_full_store_and_a_full_disk(site):
     model = TinyModel(default_model(1), "float32")
     served = site.serve(
@@ -460,7 +463,12 @@ def a_client_sends_wrong_options(site):
     site.work(40, kv_transfer_params={"kvledger": {"load": "perhaps"}})
 
 
-@pytest.mark.parametrize("name", CASES)
+SHORT = ("no_prefix_caching_and_no_chunked_prefill", "the_disk_cannot_be_written_until_it_is_repaired")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.short) if name in SHORT else name for name in CASES]
+)
 def test_a_fault_fires_the_alert_that_names_it(site, name):
     case = CASES[name]
     case.make(site)
@@ -470,6 +478,7 @@ def test_a_fault_fires_the_alert_that_names_it(site, name):
     assert case.causes <= set(re.findall(rf'^{metrics.STATE.full_name}{{cause="(\w+)".* 1.0$', pages, re.MULTILINE))
 
 
+@pytest.mark.short
 def test_each_alert_and_each_cause_has_a_case():
     rules = [rule for group in yaml.safe_load(alerts.RULES.read_text())["groups"] for rule in group["rules"]]
     tested = {alert.partition(":")[0] for case in CASES.values() for alert in case.alerts}

@@ -12,7 +12,10 @@ from kvledger.observe import metrics
 from tests.support.demos import BOUND_S, ROOT
 from tests.support.programs import INSTALL_S, conda_python
 
-pytestmark = pytest.mark.timeout(INSTALL_S + 4 * BOUND_S)
+pytestmark = [
+    pytest.mark.covers("impl/kvledger/runtime/syscalls.py", "scripts/conda_python.sh"),
+    pytest.mark.timeout(INSTALL_S + 4 * BOUND_S),
+]
 
 PROMPT_TOKENS = 320
 """The whole blocks of the README's request."""

@@ -37,6 +37,8 @@ def assert_behaviours_of_the_model(traces: Path, engines: int) -> None:
     assert run.stdout.count("accepted") == engines
 
 
+@pytest.mark.needs_newest_vllm
+@pytest.mark.main_job
 def test_main_job_on_two_ranks_and_then_on_one(tmp_path: Path, references: Path, traces: Path) -> None:
     code, values, output = run_demo(tmp_path, references, "--trace", str(traces), "--tp", "2", "--warm-tp", "1")
     assert_all_holds(code, values, output)

@@ -26,7 +26,7 @@ from tests.support.processes import wait_until
 from tests.support.releases import since
 from tests.support.router_commands import BLOCK, KVLEDGER, SMALL, VARIABLES, commands, from_store, typed
 
-pytestmark = [since(36), pytest.mark.deep, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.needs_newest_vllm, since(36), pytest.mark.deep, pytest.mark.timeout(1500)]
 
 ADDRESSES = (
     "DYN_HTTP_HOST",

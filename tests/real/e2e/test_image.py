@@ -13,7 +13,7 @@ import pytest
 from scripts.images.buildah import ROOT, obstacle
 from tests.support.processes import environment
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.release, pytest.mark.deep, pytest.mark.timeout(3600)]
 
 
 @pytest.mark.skipif(obstacle() is not None, reason=str(obstacle()))

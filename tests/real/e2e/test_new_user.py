@@ -27,7 +27,7 @@ START_TIMEOUT_S = 1200.0
 ANSWER_TIMEOUT_S = 300.0
 PROMPT_BLOCKS = 10
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(5400)]
+pytestmark = [pytest.mark.release, pytest.mark.deep, pytest.mark.timeout(5400)]
 
 
 def commands() -> list[str]:

@@ -42,6 +42,7 @@ def on_store(store):
     return ON_THIS_HOST | {
         "KVLEDGER_MASTER_SERVER_ADDRESS": store.master_address,
         "KVLEDGER_MODE": "standalone-store",
+        # A tiny model computes faster than it loads.
         "KVLEDGER_DECLINE_SLOW_LOADS": "false",
     }
 

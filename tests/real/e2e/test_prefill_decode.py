@@ -21,7 +21,7 @@ from tests.support.packages import NIXL, folder_with
 from tests.support.releases import since
 from tests.support.tiny_servers import TOLERANCE, TinyModel, ask, assert_same_answer
 
-pytestmark = [since(36), pytest.mark.usefixtures("forked_engines")]
+pytestmark = [pytest.mark.needs_newest_vllm, since(36), pytest.mark.usefixtures("forked_engines")]
 
 MATCH_UNIT = "--prefix-match-unit=16"
 LENGTHS = [218 + 96 * turn + turn % 4 for turn in range(10)]
@@ -42,6 +42,7 @@ def variables(tmp_path, environment):
             "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1",
             "VLLM_SSM_CONV_STATE_LAYOUT": "DS",  # NIXL demands this layout
             "KVLEDGER_GLOBAL_SEGMENT_SIZE": str(STORE_BYTES),
+            # A tiny model computes faster than it loads.
             "KVLEDGER_DECLINE_SLOW_LOADS": "false",
         }
 

@@ -26,6 +26,7 @@ def served(tmp_path_factory):
         variables = ONE_THREAD_PER_RANK | {
             "KVLEDGER_MASTER_SERVER_ADDRESS": store.master_address,
             "KVLEDGER_MODE": "standalone-store",
+            # A tiny model computes faster than it loads.
             "KVLEDGER_DECLINE_SLOW_LOADS": "false",
             "VLLM_HOST_IP": "127.0.0.1",
             "GLOO_SOCKET_IFNAME": "lo",

@@ -16,6 +16,8 @@ from harness.serving import NAME, Served, free_port, running
 from kvledger.observe import metrics
 from tests.support.demos import BOUND_S, ROOT
 
+pytestmark = [pytest.mark.short, pytest.mark.starts_first]
+
 KVLEDGER = [sys.executable, "-m", "kvledger"]
 CLIENTS, TURNS, SHARED_TOKENS, TURN_TOKENS = 8, 3, 128, 64
 README_TOKENS = 320

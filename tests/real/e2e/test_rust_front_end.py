@@ -19,7 +19,7 @@ from tests.support.processes import wait_until
 from tests.support.releases import since
 from tests.support.tiny_servers import PROMPTS, TOLERANCE, TinyModel, ask, assert_same_answer
 
-pytestmark = [since(36), pytest.mark.deep, pytest.mark.usefixtures("forked_engines")]
+pytestmark = [pytest.mark.needs_newest_vllm, since(36), pytest.mark.deep, pytest.mark.usefixtures("forked_engines")]
 
 
 def write_adapter(folder: Path, seed: int) -> None:

@@ -154,6 +154,7 @@ has_command = pytest.mark.skipif(
 )
 
 
+@pytest.mark.needs_newest_vllm
 @pytest.mark.parametrize("starter", ["LLM", pytest.param("vllm serve", marks=has_command), "kvledger serve"])
 def test_mla_on_a_cpu_is_refused_before_the_weights_load(call, tmp_path, starter):
     """No loader could read this checkpoint, so a later refusal would never come."""

@@ -72,6 +72,7 @@ def test_a_hot_prompt_and_two_chats_hit_as_in_vllms_own_cache(tmp_path, environm
     variables = environment | {
         "KVLEDGER_DISK_DIR": str(tmp_path / "disk"),
         "KVLEDGER_DISK_SIZE": str(ROOM_BYTES),
+        # A tiny model computes faster than it loads.
         "KVLEDGER_DECLINE_SLOW_LOADS": "false",
     }
     idle, long, [hot] = chat(0, 2), chat(1, TURNS), chat(2, 1)

@@ -25,6 +25,7 @@ needs_hosts = pytest.mark.skipif(bool(NO_HOSTS), reason=NO_HOSTS)
 MASTER = "alpha:50051"
 
 
+@pytest.mark.needs_newest_vllm
 @pytest.mark.skipif(Version(vllm_version()).release[:2] < (0, 35), reason="needs vLLM 0.35")
 def test_pipeline_stages_load_their_layers_after_a_restart(tmp_path: Path, environment: dict[str, str]) -> None:
     """On vLLM 0.32, the second stage fails on a CPU, also without a connector.

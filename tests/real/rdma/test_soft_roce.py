@@ -10,6 +10,8 @@ from scripts.mooncake_release import search_paths
 from scripts.selection import MOONCAKE
 from tests.support.rdma_guest import ADDRESS, ROOT, run_in_guest
 
+pytestmark = pytest.mark.starts_first
+
 TIMEOUT_S = 2400
 MODES = ("staged", "direct")
 CASES = [

@@ -43,6 +43,7 @@ CONNECTOR = {
     "kv_connector_module_path": "tests.real.runner.watched",
     "kv_role": "kv_both",
 }
+# A tiny model computes faster than it loads.
 SETTINGS = {"decline_slow_loads": False}
 
 

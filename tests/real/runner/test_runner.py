@@ -10,7 +10,13 @@ from tests.real.runner.emulated.install import TRITON_ATTENTION
 from tests.real.runner.hooks import real_orders, simulated_orders
 from tests.support.releases import since
 
-pytestmark = [since(36), pytest.mark.timeout(1800)]  # the interpreter needs minutes for a hybrid model with a draft
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.needs_newest_vllm,
+    pytest.mark.starts_first,
+    since(36),
+    pytest.mark.timeout(1800),  # the interpreter needs minutes for a hybrid model with a draft
+]
 
 TOLERANCE = 2e-4
 """Of a log probability in float32. A hit or another batch changes only the rounding."""
@@ -46,7 +52,9 @@ def assert_keeps_the_rules(life, expected):
     assert (life.figures["faults"], life.figures["blocks_pinned"]) == ({}, 0)
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.short) if name == "hybrid" else name for name in CASES]
+)
 def test_a_restarted_engine_hits_and_answers_as_without_a_connector(run_engine, name):
     case = CASES[name]
     first = run_engine(case, ["save"], MANY_BLOCKS)

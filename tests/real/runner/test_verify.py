@@ -10,7 +10,7 @@ from tests.real.runner.cases import CASES
 from tests.support.demos import BOUND_S
 from tests.support.releases import since
 
-pytestmark = since(36)
+pytestmark = [pytest.mark.long, pytest.mark.needs_newest_vllm, since(36)]
 
 
 @pytest.fixture

@@ -17,7 +17,11 @@ from tests.simulated.differential.workloads import COLD, FORGETFUL, INSTANT, USU
 from tests.support.releases import since
 
 # The in-tree connector's threads end by SystemExit.
-pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
+pytestmark = [
+    pytest.mark.starts_first,
+    since(36),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning"),
+]
 RELEASE_0_7, RELEASE_0_8 = "1175ceb7", "2cf16f75"
 FAULTS = {
     6: (RELEASE_0_7, {"call"}),
@@ -200,6 +204,7 @@ def test_write_back_keeps_the_order_of_eviction(store):
     assert ours == plain
 
 
+@pytest.mark.long
 def test_a_wrong_write_back_that_makes_its_blocks_young_is_noticed(store):
     def leave_at_far_end(queue, block_ids):
         queue.touched([queue.pool.blocks[block_id] for block_id in block_ids])

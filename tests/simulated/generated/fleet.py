@@ -32,6 +32,7 @@ from tests.simulated.published.model import Model
 from tests.simulated.published.trial import Objects
 
 FIXED_SETTINGS = {
+    # No kernel runs, so computing takes no time, and every load would be declined.
     "decline_slow_loads": False,
     # All ranks share one process.
     "staging_bytes": "96MiB",
@@ -73,6 +74,7 @@ class Fleet:
     def __init__(self, model: Model, setup: Setup, folder: Path) -> None:
         self._objects = Objects()
         self._incidents = Incidents(setup, self._objects)
+        # The test starts thousands of ranks, and the self-tests would take half of each start.
         MooncakeLedgerConnector.parts = Parts(self_tests=False, connect_store=self._incidents.connect_store)
         self._is_muted = False
         self._model = model

@@ -14,7 +14,7 @@ from tests.simulated.generated.story import Finding, Setup
 from tests.simulated.published.client import running_trials
 from tests.support.releases import since
 
-pytestmark = since(36)
+pytestmark = [pytest.mark.starts_first, since(36)]
 FOUND = tomllib.loads(Path(__file__).with_name("found.toml").read_text(encoding="utf-8"))
 SETUPS = 4
 STORIES = [pytest.param(name, marks=[pytest.mark.deep] if FOUND[name].get("nightly") else []) for name in FOUND]
@@ -53,6 +53,7 @@ def test_the_stories_of_a_drawn_setup_pass(trials, number):
     assert_stories_pass(trials, draws.example(draws.setups(), own_seed), own_seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tier", [*draws.TIERS, None])
 def test_a_hit_from_an_emptied_memory_is_demanded_of_the_lower_tier(trials, tier):
     setup = Setup.parse({"deployment": {"model": "gpt-oss 120B", "ranks": 1}, "tier": tier})
@@ -71,6 +72,7 @@ def test_a_story_that_once_failed_passes(replay, name):
     assert finding is None, f"{finding['rule']}: {finding['details']}"
 
 
+@pytest.mark.long
 @pytest.mark.xfail(strict=True, raises=Finding, reason="a known loss; once it is mended, delete the exception")
 @pytest.mark.parametrize("name", [name for name in FOUND if "loses" in FOUND[name]])
 def test_the_story_passes_without_its_exception(replay, name):
@@ -79,6 +81,7 @@ def test_the_story_passes_without_its_exception(replay, name):
         raise Finding(finding["rule"], finding["details"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "twin"), [(name, twin) for name in FOUND for twin in FOUND[name].get("twins", {})])
 def test_the_story_fails_with_its_fault_put_back(replay, name, twin):
     finding = replay(name, twin)

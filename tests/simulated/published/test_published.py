@@ -13,7 +13,7 @@ from tests.simulated.published.client import running_trials
 from tests.support.releases import since, until
 from tests.support.secret_files import FIRST, write_secrets
 
-pytestmark = since(35)
+pytestmark = [pytest.mark.starts_first, since(35)]
 FALSE_COPIES = ["qwen3.5-397b-tp8", "mimo-v2-flash-tp8"]
 """They have more ranks than KV heads, but each rank has its own recurrent state, or its own heads in the window layers."""
 OF_0_4_0 = tomllib.loads(Path(__file__).with_name("namespaces.toml").read_text(encoding="utf-8"))
@@ -71,6 +71,7 @@ def test_sixteen_busy_conversations_hit_their_previous_turns(trials):
     A simulated step takes no time, so each load is slower than computing.
     """
     engine = Deployment("Qwen3-Next 80B", 1)
+    # No kernel runs, so computing takes no time, and every load would be declined.
     report = trials.ask("chat_at_once", engine, global_segment_size="4GiB", decline_slow_loads="false")
     later = [(turn, answer) for turn, answers in enumerate(report["turns"]) if turn for answer in answers]
     hits = [answer["hit_tokens"] == turn * report["block_size"] for turn, answer in later]

@@ -9,7 +9,7 @@ from tests.simulated.published.recipes import STORE_RECIPES
 from tests.simulated.published.table import PAGE
 from tests.support.releases import since
 
-pytestmark = since(36)
+pytestmark = [pytest.mark.starts_first, since(36)]
 
 LONG_CHAT = [14100, 16400, 18700, 21000, 23300, 25600]
 """The tokens of each prompt."""
@@ -54,6 +54,7 @@ def report(recipe, trials):
     deployment = recipe.deployment
     arguments = {"name": recipe.name, "lengths": LONG_CHAT if has_long_chat(recipe) else SHORT_CHAT}
     others = trials.ask("tests.simulated.published.chat:without_kvledger", deployment, arguments=arguments)
+    # No kernel runs, so computing takes no time, and every load would be declined.
     ours = trials.ask(
         "tests.simulated.published.chat:with_kvledger", deployment, arguments=arguments, decline_slow_loads="false"
     )

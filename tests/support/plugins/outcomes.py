@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 from scripts.results import Results
-from scripts.selection import CHECKS, is_in
+
+WRONG_BYTES_MESSAGE = re.compile(r"(?i)wrong (KV|bytes?|answers?|tokens?)\b")
+WRONG_BYTES_ASSERTION = re.compile(
+    r"(\b|_)(equal|same_block|poisoned|right|wrong|violation)(\b|_)|again == answer|bytes_of\(|\.any\(\)"
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -22,11 +26,11 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def found_wrong_bytes(error: pytest.ExceptionInfo[BaseException]) -> bool:
     """Whether the error says so, or the assertion that has failed compares bytes."""
-    if re.search(CHECKS["wrong_bytes"]["message"], str(error.value)):
+    if WRONG_BYTES_MESSAGE.search(str(error.value)):
         return True
     if not error.errisinstance(AssertionError) or error.traceback[-1].frame.code.fullsource is None:
         return False
-    return bool(re.search(CHECKS["wrong_bytes"]["assertion"], str(error.traceback[-1].statement)))
+    return bool(WRONG_BYTES_ASSERTION.search(str(error.traceback[-1].statement)))
 
 
 class Recorder:
@@ -34,12 +38,14 @@ class Recorder:
         self._results = results
         self._stage = stage
         self._phases: list[pytest.TestReport] = []
+        self._final: set[str] = set()
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         done = {test["test"] for test in self._results.tests(self._stage)}
         config.option.goes_on = bool(done)
         items[:] = [item for item in items if item.nodeid not in done]
+        self._final = {item.nodeid for item in items if item.get_closest_marker("no_second_run")}
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
@@ -63,5 +69,5 @@ class Recorder:
             wrong_bytes = any(getattr(phase, "wrong_bytes", False) for phase in failed)
             entry["outcome"] = "failed"
             entry["output"] = "\n".join([*(phase.longreprtext for phase in failed), failed[-1].caplog]).strip()
-            entry["is_final"] = wrong_bytes or is_in(CHECKS["no_second_run"], nodeid)
+            entry["is_final"] = wrong_bytes or nodeid in self._final
         self._results.add(stage=self._stage, test=nodeid, **entry)

@@ -10,6 +10,8 @@ from kvledger.settings.config import Settings
 from tests.support.releases import Layer, cache_of, group_of, since
 from tests.unit.refusals import refuses
 
+pytestmark = pytest.mark.vllm_contract
+
 BLOCKS, TOKENS = 3, 192
 
 

@@ -145,6 +145,7 @@ def after(capacity, events):
     return engine
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("capacity", "numbers", "requests", "failures"),
     [

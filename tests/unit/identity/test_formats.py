@@ -17,6 +17,8 @@ from tests.support import vllm_source
 from tests.support.releases import MANAGED, Layer, cache_of, group_of, since
 from tests.unit.identity.engines import engine_facts, make_model
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 CUDA = {"A100": (8, 0), "A10": (8, 6), "L40": (8, 9), "H200": (9, 0), "B200": (10, 0), "B300": (10, 3), "RTX": (12, 0)}
 ROCM = ("gfx90a", "gfx942", "gfx950", "gfx1100", "gfx1201", "gfx1250")
 

@@ -432,6 +432,7 @@ print(fingerprint(namespace_facts(config, cache, plan_groups(config, cache), loa
 """
 
 
+@pytest.mark.long
 def test_a_rank_in_another_process_computes_the_same(tmp_path: Path) -> None:
     """Also after the model class has changed `hf_config` there, as DeepSeek's and others do when they are built."""
     sent: list[bytes] = []

@@ -14,6 +14,8 @@ from kvledger.identity.rank_calls import HARMLESS_CALLS, WEIGHT_CALLS
 from kvledger.vllm_glue.compat import _NEWER_FACTS, KINDS
 from tests.support import vllm_source as source
 
+pytestmark = [pytest.mark.vllm_contract, pytest.mark.vllm_interface]
+
 CLASSES = tomllib.loads(Path(__file__).with_name("vllm_inputs.toml").read_text(encoding="utf-8"))
 
 

@@ -86,6 +86,7 @@ def test_a_memory_owner_has_the_time_to_end():
     assert int(re.search(r'"stopSeconds" (\d+)', chart)[1]) > needed_s
 
 
+@pytest.mark.mooncake_interface
 def test_mooncake_has_the_defaults_that_the_limits_are_derived_from():
     said = subprocess.run(
         [master_binary(), "--help"], check=False, capture_output=True, text=True, timeout=HANG_S
@@ -100,6 +101,7 @@ def test_mooncake_has_the_defaults_that_the_limits_are_derived_from():
         assert defaults["client_suspicion_ttl_sec"] == times.SUSPICION_S
 
 
+@pytest.mark.vllm_interface
 def test_vllm_grants_the_grace_that_the_shutdown_counts_on(monkeypatch):
     from vllm import envs
 

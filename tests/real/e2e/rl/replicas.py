@@ -32,6 +32,7 @@ VARIABLES = {
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
+    # A tiny model computes faster than it loads.
     "KVLEDGER_DECLINE_SLOW_LOADS": "false",
     "KVLEDGER_STAGING_BYTES": "64MiB",  # many engines run at once
 }

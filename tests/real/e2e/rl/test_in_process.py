@@ -3,6 +3,7 @@
 from pathlib import Path
 from unittest import mock
 
+import pytest
 from safetensors.torch import load_file
 
 from harness.children import run_module
@@ -12,6 +13,8 @@ from kvledger.protocol.rank import RankLedger
 from tests.real.e2e.rl.replicas import ARGUMENTS, NEW_TOKENS, VARIABLES, Answer, assert_right
 from tests.real.e2e.rl.weights import BLOCK, FULL_HIT, Run
 from tests.support.processes import environment, wait_until
+
+pytestmark = pytest.mark.short
 
 
 def train(order, _):

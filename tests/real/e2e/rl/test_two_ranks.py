@@ -86,6 +86,7 @@ def test_probes_beside_running_requests_cost_no_hit(method, engines, run):
         assert hits(reference, [second], prompt) == [FULL_HIT]
 
 
+@pytest.mark.needs_newest_vllm
 @pytest.mark.parametrize(
     "failing_ranks",
     [[1], pytest.param([0], marks=SURVIVES), pytest.param([0, 1], marks=SURVIVES)],

@@ -9,6 +9,8 @@ from tests.support.commands import kvledger
 from tests.unit.analysis.sizing import test_write_back
 from tests.unit.analysis.sizing.test_cache import calculated, chats
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     "options", [{}, {"state_size": 0}, {"block_size": 0}, {"supersedes": False}, {"answer": 1}], ids=str

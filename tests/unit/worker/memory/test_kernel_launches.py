@@ -11,6 +11,8 @@ from kvledger.worker.memory.head_layouts import HeadsFirst
 from kvledger.worker.memory.layout import CacheLayout
 from tests.support.releases import Layer, cache_of
 
+pytestmark = pytest.mark.vllm_interface
+
 LAYERS = [f"layer{i}" for i in range(80)]
 PAGE = 8192  # a 70B model on 8 GPUs
 BLOCKS = 102  # one call of 64 MiB
