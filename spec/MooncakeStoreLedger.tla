@@ -148,7 +148,7 @@ Missed(p, l) ==            \* if something was missing: all that the lookup did 
   IF n >= Len(p) - 1 THEN {} ELSE {p[i] : i \in {i \in (l + 1)..Len(p) : i > n \/ ~Seen(p, i, n)}}
 Lost(p, l) ==              \* of a prefix that core has itself, the store may have lost blocks: those from the first of them on
   LET gone == {i \in 1..l : p[i] \in knownStored /\ ~InStore(p[i])} IN {p[i] : i \in {i \in 1..Len(p) : \E x \in gone : x <= i}}
-Relearned(r, p, l) ==      \* what was found missing is not believed to be stored any more (the code asks for Lost once a minute)
+Relearned(r, p, l) ==      \* what was found missing is not believed to be stored any more (the code asks for Lost in rechecks)
   IF ~Loads \/ ~MayLoad(r) THEN knownStored ELSE knownStored \ (Missed(p, l) \cup Lost(p, l))
 
 =============================================================================

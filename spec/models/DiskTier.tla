@@ -7,6 +7,7 @@
 (* Each engine has a keeper: a thread that writes files, and copies the    *)
 (* object between the tiers.  Any call to the disk may hang for ever, so   *)
 (* no step is fair.  MooncakeStore has the loads from memory.              *)
+(* The size limit is left out: the file may be evicted at any time.        *)
 (*                                                                         *)
 (* At the start a tier may have an object that is wrong although its       *)
 (* checksum is right.  An operator removes it with `kvledger clear`.       *)

@@ -11,6 +11,7 @@
 (* Engines save two keys, and one rank loads the key "mine".  The right    *)
 (* bytes of a key are named as the key.  An object is read piece by piece. *)
 (* The trailer inside is left out, so the seal alone must be enough.       *)
+(* The model says nothing about what the keys of objects reveal.           *)
 (*                                                                         *)
 (* ASSUMED  only a holder of the secret can make a tag, and a tag fits     *)
 (*          only its own key, salt and bytes.  AES-GCM gives that while no *)

@@ -10,6 +10,8 @@
 (* G18).  That is the worst case for the comparison of hashes.             *)
 (*                                                                         *)
 (* Loads, fences, staging and refused resets are left to MooncakeStore.    *)
+(* The model also leaves out NaN, and does not say that any block is saved *)
+(* in time.                                                                *)
 (***************************************************************************)
 EXTENDS Naturals, Sequences, FiniteSets
 
@@ -60,6 +62,15 @@ Freed(s, b) == IF cached[b] = None THEN <<b>> \o s ELSE Append(s, b)
 
 (***************************************************************************)
 (* Decisions of kvledger.  Each mutant replaces some of them.              *)
+(*                                                                         *)
+(* Some guards overlap, so a mutant must remove several at once:           *)
+(* - Old weights: the new epoch drops the notes, the emission checks the   *)
+(*   grade, and so does the verdict.  Any one of these is enough.          *)
+(* - An old adapter: the epoch may stay, so only the two checks of the     *)
+(*   grade apply.  Either is enough.                                       *)
+(* - A reused block: the allocation drops the note, and the emission       *)
+(*   compares the hash.  The comparison alone fails if one hash has        *)
+(*   several names.                                                        *)
 (***************************************************************************)
 NoteAfterAllocation(b) == None
 NotesAfterEpoch == Each(None)

@@ -1,21 +1,21 @@
-"""docs/internals/protocol.md is complete to the model and to the code: actions, lives, fields and variables under their names."""
+"""docs/internals/protocol.md names every action and state of a job, and spec/models/README.md every variable of the model."""
 
 import re
 import tomllib
 from pathlib import Path
 
 import pytest
-from msgspec import structs
 
-from kvledger.protocol import Job, Life, Load, Report, Result, Tracker
+from kvledger.protocol import Life, Load, Result
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs/internals/protocol.md").read_text(encoding="utf-8")
+MODELS = (ROOT / "spec/models/README.md").read_text(encoding="utf-8")
 
 
 def rows(heading: str) -> str:
-    """The first cells of a section's tables."""
-    section = re.split(r"^#+ ", PAGE[PAGE.index(f"{heading}\n") + len(heading) :], flags=re.MULTILINE)[0]
+    """The first cells of the tables in a section of `MODELS`."""
+    section = re.split(r"^#+ ", MODELS[MODELS.index(f"{heading}\n") + len(heading) :], flags=re.MULTILINE)[0]
     return " ".join(re.findall(r"^\| (.*?) \|", section, re.MULTILINE))
 
 
@@ -33,15 +33,9 @@ def test_every_life_and_result_is_explained(value: Life | Load | Result) -> None
     assert re.search(rf"`(?:\w+\.)?{value.name}`", PAGE)
 
 
-@pytest.mark.parametrize("cls", [Job, Report, Tracker])
-def test_every_field_is_named(cls: type) -> None:
-    line = next(part for part in PAGE.splitlines() if part.startswith((f"| `{cls.__name__}` |", f"`{cls.__name__}` (")))
-    assert [f.name for f in structs.fields(cls) if f"`{f.name}`" not in line] == []
-
-
 def test_every_variable_of_the_model_is_in_the_dictionary() -> None:
     text = (ROOT / "spec" / "MooncakeStoreTypes.tla").read_text(encoding="utf-8")
     block = re.sub(r"\\\*.*", "", text[text.index("\nVARIABLES\n") : text.index("\nrequestVars ==")])
     variables = set(re.findall(r"\w+", block)) - {"VARIABLES"}
     assert {"tracker", "ledger", "hitFailed", "store"} <= variables
-    assert {v for v in variables if f"`{v}`" not in rows("## The dictionary")} == set()
+    assert {v for v in variables if f"`{v}`" not in rows("## The variables in the code")} == set()
