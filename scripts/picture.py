@@ -31,8 +31,12 @@ def main() -> None:
     if browser is None:
         sys.exit("error: there is no chromium here. Remedy: install it")
     example = counterexamples.load()["no-pins-poison"]
-    about = "a block is given away while the copy to the store has yet to read it"
-    drawn = from_json(timeline.draw(example.steps, example.breaks, "vLLM #52360", about))
+    about = "a block is reused before the copy to the store has read it"
+    story = timeline.draw(example.steps, example.breaks, "vLLM #52360", about)
+    # The README's readers do not know the names of the model's properties.
+    last_step = story["steps"][-1]
+    last_step["said"] = last_step["said"].replace(f": {example.breaks} is broken", "")
+    drawn = from_json(story)
     PICTURES.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as folder:
         page, shot = Path(folder, "page.html"), Path(folder, "shot.png")

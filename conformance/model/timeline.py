@@ -168,7 +168,7 @@ def _transfers(names: _Names, old: State, new: State) -> Iterator[str]:
         does = f"reads block {b}" if job["kind"] == "store" else f"begins to fill block {b}"
         holds = entries(entries(new["memory"])[k])[b]
         wrong = job["kind"] == "store" and names.whose(holds) != names.job[j]
-        late = f", where {names.bytes(holds)} are by now" if wrong else ""
+        late = f", which now holds {names.bytes(holds)}" if wrong else ""
         yield f"The {names.transfer(j, new)} {does}{late}."
 
 

@@ -18,7 +18,7 @@ def test_the_bug_of_52360_is_told_to_people_who_have_never_seen_tla():
     line = drawn("no-pins-poison")
     words = [step.said for step in line.steps]
     assert "Request A is preempted and loses block 1. The copy for A has yet to read it." in words
-    assert words[-2] == "The copy for A reads block 1, where the bytes of B are by now."
+    assert words[-2] == "The copy for A reads block 1, which now holds the bytes of B."
     assert words[-1].startswith("The store keeps the bytes of B under the key of A.")
     assert [step.kind for step in line.steps] == ["", "preempted", "", "", "broken"]
     unsafe = next(span for span in line.spans if span[0].what == "unsafe")
