@@ -16,6 +16,7 @@ from typing import Any
 from bench import commits, report
 from bench.busy_gpu import cases as busy_cases
 from bench.harness import Findings, Options
+from bench.modules import APART, module_of
 from bench.node import cases
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace, read
@@ -53,23 +54,6 @@ BENCHMARKS = {
     "weights": "the time to read a rank's weights, against vLLM's checksums; calculated for 20 GB and for a GPU",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
-APART = {
-    "node": "bench.node.runs",
-    "busy_gpu": "bench.busy_gpu.runs",
-    "overtaken": "bench.peers.overtaken",
-    "idle_hit": "bench.peers.idle_hit",
-    "disk_hit": "bench.folder.hits",
-    "replay": "bench.replay.runs",
-    "fleets": "bench.fleets.runs",
-    "folder": "bench.folder.runs",
-    "eviction": "bench.eviction",
-    "record": "bench.record",
-    "explain": "bench.explain",
-    "sealing": "bench.sealing",
-    "weights": "bench.weights",
-    "peers": "bench.peers.runs",
-}
-"""These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""
 PARTS = {
     "node": cases.PARTS,
     "folder": ("hits", "writes", "busy", "start"),
@@ -318,7 +302,7 @@ def measure(
         say(f"{name}: {BENCHMARKS[name]}")
         begin = time.monotonic()
         try:
-            module = importlib.import_module(APART.get(name, f"bench.{name}"))
+            module = importlib.import_module(module_of(name))
             gc.collect()
             gc.freeze()  # as vLLM's engine does once it is up: later collections skip what was imported
             part: Findings = module.run(trace, options) if trace else module.run(options)

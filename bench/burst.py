@@ -1,4 +1,9 @@
-"""What new requests cost the scheduler, with each connector's defaults: every prompt is looked up in a real store."""
+"""What new requests cost the scheduler, with each connector's defaults: every prompt is looked up in a real store.
+
+The CPU time is that of vLLM's whole scheduler, including the pickling of each step's metadata, and of the lookup
+threads. It leaves out the hashing of prompts, the transfers, the master and Mooncake's native threads. Nothing hits in
+those rows, and a step sleeps 10 ms for at most 8,192 tokens. The waits are those of a burst that fits into one step.
+"""
 
 import gc
 import itertools

@@ -1,4 +1,9 @@
-"""A busy engine with hits: requests per second and the time to the first token, against in-tree and against no connector."""
+"""A busy engine with hits: requests per second and the time to the first token, against in-tree and against no connector.
+
+Sixteen clients send 96 prompts, of which 72 are stored. Each has 1,024 tokens, in blocks of 256 KiB. The model is
+simulated: a step sleeps 10 ms, plus 0.1 ms for each token. The slow store takes four times as long as computing, which
+kvledger learns in the first round. The benchmark also times the comparison of two ranks with replicated KV.
+"""
 
 import contextlib
 import itertools

@@ -3,6 +3,8 @@
 The local store cannot show this: without checksums an engine gets no shared memory.
 Two deployments with equal settings can differ in speed for as long as they live. So both sides use one store, and each
 repetition has new engines.
+
+The hits and saves are those of `transfer`. The spread is larger than the effect of the checksums.
 """
 
 import contextlib

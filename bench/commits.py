@@ -1,6 +1,7 @@
 """Lets a child process run this checkout's benchmarks with the kvledger of another commit."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -34,6 +35,8 @@ def exists(commit: str) -> bool:
 
 def head() -> str | None:
     """The checkout's commit. None without Git's history."""
+    if shutil.which("git") is None:
+        return None
     done = subprocess.run(
         ["git", "rev-parse", "--short=8", "HEAD"], cwd=ROOT, capture_output=True, text=True, check=False
     )

@@ -1,4 +1,7 @@
-"""What a connector costs a decode step in which nothing has to be stored, by number of running requests."""
+"""What a connector costs a decode step in which nothing has to be stored, by number of running requests.
+
+Only the connector's hooks are timed, without a store and therefore without lookups. `burst` includes the lookups.
+"""
 
 import statistics
 from contextlib import ExitStack, closing

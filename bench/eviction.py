@@ -1,4 +1,12 @@
-"""A full folder: how much of its room holds whole prompts, and what eviction costs. A sleep in each call simulates a network."""
+"""A full disk tier: how much of its room holds whole prompts, and what eviction costs.
+
+New writers replace the content of a full disk tier with 24,000 small files. A prompt has 240 files, and 9% of the
+writes are states that get superseded. A sleep in each call to the file system simulates a network's round trip, so run
+this with `TMPDIR=/dev/shm`.
+
+The speed is compared with that of a disk tier that has room. Real files take longer to write, so eviction weighs less
+there. A writer is slowest after its start, until it has gathered its candidates.
+"""
 
 import contextlib
 import fcntl

@@ -1,4 +1,8 @@
-"""The time and the memory of `kvledger explain` for a million requests, beside the time that `json` needs to parse their lines."""
+"""The time and the memory of `kvledger explain` for a million requests, beside the time that `json` needs to parse their lines.
+
+Each figure is a single run of the whole command. A thousand agents add 2,048 tokens in each turn, and random numbers
+stand for their ids and marks. Their prompts have 32,000 tokens on average, or 8,000 tokens with a nonce.
+"""
 
 import json
 import os

@@ -1,4 +1,7 @@
-"""One of two memory owners hangs under steady traffic with hits: the longest wait, and the hits of the healthy owner."""
+"""One of two memory owners hangs under steady traffic with hits: the longest wait, and the hits of the healthy owner.
+
+Two stored prompts of 2,048 tokens arrive each second.
+"""
 
 import contextlib
 import itertools

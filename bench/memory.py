@@ -1,4 +1,7 @@
-"""The host memory that kvledger holds in a rank, beside the KV cache and the store: when it is idle, and after much work."""
+"""The host memory that kvledger holds in a rank, beside the KV cache and the store: when it is idle, and after much work.
+
+The hits and saves are those of `transfer`. The figures include the scheduler side and Mooncake's clients.
+"""
 
 import contextlib
 import ctypes

@@ -1,4 +1,9 @@
-"""How much longer a steady load takes with a bad store than without a connector."""
+"""How much longer a steady load takes with a bad store than without a connector.
+
+Four prompts of 2,048 tokens are always in flight, and a step of 256 tokens sleeps 40 ms. The figures show the lasting
+cost, and leave out the first 14 s after the fault. A healthy store also costs time, because its saves of 0.8 GB/s over
+TCP compete for the cores.
+"""
 
 import contextlib
 import itertools

@@ -1,4 +1,7 @@
-"""A store with four memory owners: what it costs to keep each prompt on one owner, and what that saves when an owner stops."""
+"""A store with four memory owners: what it costs to keep each prompt on one owner, and what that saves when an owner stops.
+
+The store has 128 prompts of 8 blocks when one of its storage nodes stops.
+"""
 
 import contextlib
 from functools import partial

@@ -10,9 +10,17 @@ from matplotlib.ticker import StrMethodFormatter
 
 from bench.harness import COMPUTED_SHARE, IN_TREE, KVLEDGER, RAW, Curve
 
-CALCULATED = {"plan, memory": "calculated by kvledger plan", "plan, endless store": "calculated for an endless store"}
-"""These series get a dotted line, which does not hide a measured line."""
-LABELS = {IN_TREE: "in-tree connector", KVLEDGER: "kvledger", RAW: "raw Mooncake call", **CALCULATED}
+UNLIMITED = "plan, endless store"
+CONNECTORS = ("kvledger, memory", "in-tree, memory")
+"""The two series that the plot of a replay compares."""
+LABELS = {
+    IN_TREE: "in-tree connector",
+    KVLEDGER: "kvledger",
+    RAW: "raw Mooncake call",
+    "in-tree, memory": "vLLM's in-tree connector",
+    "kvledger, memory": "kvledger",
+    UNLIMITED: "unlimited cache (calculated)",
+}
 COLOURS = {
     IN_TREE: "#b3541e",
     KVLEDGER: "#1f6f8b",
@@ -22,8 +30,7 @@ COLOURS = {
     "kvledger, folder": "#5aa469",
     "kvledger, compressed": "#8b5fbf",
     "no store": "#444444",
-    "plan, memory": "#222222",
-    "plan, endless store": "#999999",
+    UNLIMITED: "#777777",
     "computed": "#444444",
     "in the local cache": "#aaaaaa",
 }
@@ -41,8 +48,14 @@ def write(curve: Curve, path: Path) -> None:
 
 
 def _as_hit_rate(curve: Curve) -> Curve:
-    """The manual and `kvledger plan` show hit rates, so the plot of a replay does the same."""
-    rates = {name: [100 - share for share in shares] for name, shares in curve.series.items()}
+    """A replay as hit rates, which the manual and `kvledger plan` show too.
+
+    Further curves would cover the two connectors, so they stand only in the table. A replay without both connectors
+    shows whatever it has measured.
+    """
+    measured = [name for name in curve.series if not name.startswith("plan, ")]
+    shown = CONNECTORS if set(CONNECTORS) <= set(measured) else measured
+    rates = {name: [100 - share for share in curve.series[name]] for name in (UNLIMITED, *shown)}
     return replace(curve, y_name="hit rate, %", series=rates)
 
 
@@ -60,7 +73,7 @@ def _lines(curve: Curve, axes: Axes) -> None:
         # An earlier commit has a dashed line in the colour of today's kvledger.
         todays = name if name in COLOURS else f"{KVLEDGER}, {name.rpartition(', ')[2]}"
         style = "--" if todays != name and todays in COLOURS else "-"
-        if name in CALCULATED:
+        if name == UNLIMITED:
             style, marker = ":", ""
         label = LABELS.get(name, name)
         axes.plot(curve.x, values, linestyle=style, label=label, color=COLOURS.get(todays), marker=marker, markersize=4)

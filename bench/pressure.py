@@ -1,4 +1,7 @@
-"""What becomes of blocks when the store is full and evicts: how many are stored, and whether the youngest are there."""
+"""What becomes of blocks when the store is full and evicts: how many are stored, and whether the youngest are there.
+
+The youngest prompts are those that would fill three quarters of the store.
+"""
 
 import re
 import time

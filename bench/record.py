@@ -1,4 +1,9 @@
-"""What `record_dir` adds to the CPU time of vLLM's scheduler. The difference of two whole runs would be noise."""
+"""What `record_dir` adds to the CPU time of vLLM's scheduler. The difference of two whole runs would be noise.
+
+Sixteen requests run at once, in five rounds, and the scheduler's time includes hashing. Lookups are off and nothing
+hits, which is the worst case, because only computed tokens get marks. The figures leave out the account of a request's
+hit, which takes about 2 µs, and the checks of the log's key, which take about 1 ms every 5 s in other threads.
+"""
 
 import os
 import statistics

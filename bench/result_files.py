@@ -8,6 +8,7 @@ from bench.harness import Findings
 from bench.sections import section_of
 
 UNFINISHED = "unfinished"
+PUBLISHED = Path(__file__).resolve().parent / "results"
 
 
 class Results:
@@ -46,12 +47,18 @@ def _beside(earlier: Findings, found: Findings) -> Findings:
 
 
 def _write(folder: Path, found: Findings) -> None:
-    """result.json, result.md and an SVG for each curve that is more than one flat line."""
+    """result.json, result.md and an SVG for each curve that is more than one flat line.
+
+    The published results keep only the plots that a page shows, so no new plot is added to them.
+    """
     from bench import plots
 
     folder.mkdir(parents=True, exist_ok=True)
     report.write_json(folder / "result.json", found)
     (folder / "result.md").write_text(report.page(found) + "\n")
+    may_add_plots = not folder.resolve().is_relative_to(PUBLISHED)
     for curve in found.curves:
-        if len({value for values in curve.series.values() for value in values}) > 1:
-            plots.write(curve, folder / f"{curve.name}.svg")
+        path = folder / f"{curve.name}.svg"
+        is_flat = len({value for values in curve.series.values() for value in values}) <= 1
+        if not is_flat and (may_add_plots or path.exists()):
+            plots.write(curve, path)

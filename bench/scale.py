@@ -1,4 +1,9 @@
-"""How far one scheduler goes: 10,000 running requests, a context of a million tokens, 64 ranks."""
+"""How far one scheduler goes: 10,000 running requests, a context of a million tokens, 64 ranks.
+
+Only the connector's hooks are timed, without a store and therefore without lookups. `burst` includes the lookups. Once
+a second, kvledger visits all requests for its metrics. The median for 10,000 requests includes that visit if vLLM's own
+step takes half a second or more.
+"""
 
 import gc
 import statistics

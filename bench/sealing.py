@@ -1,4 +1,14 @@
-"""What `secret_file` costs: hits, saves and a busy engine, each with and without a secret, and a hit beside the cipher alone."""
+"""What `secret_file` costs: hits, saves and a busy engine, each with and without a secret, and a hit beside the cipher alone.
+
+`transfer` and `busy` run over TCP and through shared memory. A ratio is the figure with encryption ("sealed") divided
+by the figure without. The hits and saves have `decline_slow_loads: false` on both sides, because a declined hit has no
+speed. The figures are medians of 21 rounds, and of five rounds for the busy engine. Ratios over TCP differ by up to
+0.12 between runs.
+
+AES-GCM alone decrypts the same bytes from memory to memory, on as many threads as a hit. A hit also copies each byte
+twice: out of the memory that others can write, and into its block after the tag has passed. This comparison times its
+own hits, in turns with the cipher, so their speed differs from that in the other tables.
+"""
 
 import contextlib
 import secrets

@@ -2,6 +2,9 @@
 
 Three engines with the same tiny model stand side by side: without a connector, with the in-tree one, with kvledger.
 Each connector has its default deployment.
+
+The model has random weights, 4 layers, and 8 KiB of KV for each token. An engine's speed differs from start to start,
+and each side has only one engine. A ratio from 0.88 to 1.11 for computing or decoding therefore shows no difference.
 """
 
 import contextlib

@@ -1,4 +1,11 @@
-"""How fast hits and saves are, and what CPU time they cost: each connector in its default deployment, and on a remote store."""
+"""How fast hits and saves are, and what CPU time they cost: each connector in its default deployment, and on a remote store.
+
+Each round moves 256 MiB in blocks of 32 layers, and the CPU time is that of all processes together. A new store has run
+for 5 s, and the first write to each page of its memory is slow. All other saves go into memory that was written before.
+
+The remote store is another process on loopback TCP. Its TCP queue is made longer, because long loads of the in-tree
+connector would otherwise fail.
+"""
 
 import contextlib
 import ctypes

@@ -1,4 +1,13 @@
-"""How long a rank takes to read its weights: measured on the CPU against vLLM's checksums, and calculated for a GPU."""
+"""How long a rank takes to read its weights: measured on the CPU against vLLM's checksums, and calculated for a GPU.
+
+kvledger and vLLM's `compute_tensor_digests` take turns on the same tensors, which have the shapes of Qwen3-0.6B in
+bfloat16. A typical figure is the median of seven rounds. The time for 20 GB is calculated in proportion.
+
+No GPU has run this code. For the GPU's figures, the device's code runs on tensors without memory, which have the shapes
+of Qwen3-8B. The benchmark counts the kernels, and the bytes that they read and write. It assumes 20 µs for each launch,
+and kernels that reach half of the memory's bandwidth, and adds both times although they overlap. It leaves out the keys
+of 1 MiB, which fit into the GPU's cache, and the host's search for the tensors.
+"""
 
 import statistics
 import time

@@ -1,4 +1,41 @@
-"""Runs the trials of one case, and makes their table."""
+"""`busy_gpu`: the time to first token of hits on a simulated GPU that is busy with long prefills.
+
+vLLM's asynchronous scheduler, the connectors and Mooncake are real. The GPU is a timetable for Llama 3.1 70B on eight
+GPUs: a step takes 15 ms, plus 60 µs for each of at most 8,192 tokens. Requests arrive at random for 40 s, and each
+generates 64 tokens. Three of four hit 32,768 tokens and add 1,024. The others are new, with 4,096 to 32,768 tokens. A
+typical figure is the mean of the seeds.
+
+The parts, which `--only` chooses:
+
+- `memory`: 2 requests arrive each second, and one of the eight ranks runs.
+- `state`: the same, with a recurrent state of 160 MiB in addition to the KV.
+- `ranks`: as `memory`, but two ranks run.
+- `evictions` and `full_cache`: as `memory`, but the KV cache holds 25 or 10 prompts, and a save's copy takes as long as
+  a load's. They compare `kvledger` with `write_back`, which still writes through the prompts that are meant to hit.
+- `disk`: 1.6 requests arrive each second, half of the hits are only on the disk, and the KV cache holds ten prompts.
+- `disk_state_ranks`: as `disk`, with the state and two ranks. Only `kvledger` and `baseline` run.
+
+What is simulated:
+
+- Steps. As in vLLM, a rank gets a step while the GPU computes the step before. A fence passes when all steps that were
+  launched before it have ended. Requests arrive and ranks are polled during a step, and results leave with the step's
+  output. A launch takes no time, although a real launch can block.
+- Bytes. Blocks have 512 tokens. Objects, staging memory and the limits of batches are shrunk 2,560 times. Each of
+  kvledger's load threads sleeps for a copy at 10 GB/s, and for PCIe at 50 GB/s. Its puts into memory take no simulated
+  time, and in most parts neither do its saves.
+- The other connectors. Both load at 50 GB/s, as with RDMA or DMA. As in vLLM, the in-tree connector's loads wait for no
+  step, and offloading's copies wait for all launched steps. The stand-in for offloading moves no bytes.
+- The disk. It reads 14 GB/s for eight ranks, one read after the other. Loads, prefetches and copies all wait for it and
+  count as reads. Writes take no simulated time.
+
+Each connector has its defaults, except that the store is only as large as the prompts need, and that kvledger has
+`load_threads: 4`, its default on a node with 64 cores and eight GPUs.
+
+kvledger can beat the side `own_cache`, because its hits do not have to share their first step with a long prefill.
+
+Each side and seed has its own process, and up to six ranks run at once, or four with a disk. The table's last row shows
+how long the GPU waited for a core. Above 2 s the result has a warning, because the sides do not suffer equally.
+"""
 
 import json
 import math

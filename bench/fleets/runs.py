@@ -1,11 +1,29 @@
-"""`./dev bench fleets`: the hit rates of several engines that share a small store."""
+"""`./dev bench fleets`: the hit rates of several engines that share a small store.
+
+The engines run at the same time on one real store, in the simulated time of `bench/simulated`. Each connector and its
+master have their defaults, and both get the same requests for each of five seeds. Such a store keeps or loses whole
+prompts, so a single seed can differ by several points in either direction.
+
+- Sizes. Token counts are real, and a block has 16 tokens. Objects and the store are 256 times smaller than with the
+  named model, so Mooncake rounds the objects up by the same share. Each engine's local prefix cache holds 65,536
+  tokens.
+- Times. A step takes 20 ms, plus 0.1 ms for each token. A save takes 0.07 ms for each token, and a load 0.03 ms, with
+  either connector. With Qwen3-8B, that is 2.1 and 5 GB/s.
+- Second questions. Documents of 2,000 to 5,000 tokens arrive at random for 100 s. Three in ten get a second question,
+  which reaches another engine 2 to 4 s after the first. Only the second questions count.
+- Mixed traffic. Documents, agents, chats and questions behind popular system prompts each bring a quarter of the new
+  tokens, at 1,000 tokens a second for each engine. The store holds a quarter of the traffic. Answers have up to eight
+  tokens, and a client's pause stands for the rest of an answer.
+
+When a full store refuses a save, kvledger tries again after the eviction, while the in-tree connector drops the rest of
+that save. That shortens the in-tree connector's hits on the new prompt, but it spares older prompts.
+"""
 
 import random
 from collections.abc import Callable
 from functools import partial
 from statistics import mean
 
-from bench import commits
 from bench.fleets import traffic
 from bench.fleets.fleet import FleetSetup, running_fleet
 from bench.harness import IN_TREE, KVLEDGER, Findings, Options
@@ -56,9 +74,7 @@ def run(options: Options) -> Findings:
                     rates[KVLEDGER].append(ours.play(asks))
                     rates[IN_TREE].append(in_tree.play(asks))
                 rows.append((name, title, rates))
-    return Findings(
-        notes={"hit_rates": rows, "mooncake": installed_version(), "commit": commits.head()}, tables=[_table(rows)]
-    )
+    return Findings(notes={"hit_rates": rows, "mooncake": installed_version()}, tables=[_table(rows)])
 
 
 def _table(rows: list[tuple[str, str, dict[str, list[float]]]]) -> str:

@@ -1,1 +1,1 @@
-"""The folder on a disk, through the real connector and without a model. bench/README.md has the method."""
+"""The disk tier, through the real connector and without a model: `folder` in runs.py, and `disk_hit` in hits.py."""

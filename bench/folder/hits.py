@@ -1,4 +1,13 @@
-"""`disk_hit`: hits from a real disk, against bare reads of kvledger's files. The memory and the page cache lack the objects."""
+"""`disk_hit`: hits from a real disk, against bare reads of kvledger's files. The memory and the page cache lack the objects.
+
+A new store serves hits of 256 MiB from files, and no model runs. The speed counts from the requests' arrival to their
+first tokens. The CPU time and the reads also include the objects' way back into memory. The kernel counts the bytes
+that were read, in whole pages. kvledger has `decline_slow_loads: false`, because a declined hit has no speed.
+
+In turns with the hits, four bare threads read kvledger's files with `O_DIRECT` into huge pages. These threads check and
+copy nothing. The disk is `TMPDIR`, which needs 6 GiB, and must be local and not a tmpfs. The host of a virtual machine
+may cache the disk, so the files are read once before each measurement.
+"""
 
 import contextlib
 import os

@@ -1,1 +1,1 @@
-"""kvledger, LMCache and vLLM's offloading, each in a real engine on the CPU. bench/README.md has the method."""
+"""The benchmarks that compare real engines on the CPU: `peers` in runs.py, `idle_hit` and `overtaken`."""

@@ -1,4 +1,10 @@
-"""A hit of 256 MiB on an idle engine, against the floor: a hit in vLLM's own cache, plus one copy of its bytes."""
+"""A hit of 256 MiB on an idle engine, against the floor: a hit in vLLM's own cache, plus one copy of its bytes.
+
+The part `short` has 2,048 tokens of the model of `peers`. The part `long` has 131,072 tokens of a narrower model, with
+2 KiB of KV for each token. Three prompts take turns, and the first hit of each does not count. Each hit must cover its
+whole prompt, and give the same output as the computed prompt. The engines skip attention while they store the prompts,
+but not during a hit. side_by_side.py describes the engines.
+"""
 
 import time
 from collections.abc import Callable

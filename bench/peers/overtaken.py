@@ -1,4 +1,11 @@
-"""A new prompt arrives just after a hit. Does the hit wait for that prompt's prefill?"""
+"""A new prompt arrives just after a hit. Does the hit wait for that prompt's prefill?
+
+The prompt arrives 15 ms after the hit. Both have 2,048 tokens, and a step has 512, so a hit that shares one step with
+the prefill takes up to a quarter of the later prompt's time. Each hit must cover its whole prompt, and give the same
+output as the computed prompt. side_by_side.py describes the engines.
+
+The stand-in for offloading has an advantage here: it copies within a step, so its hit is ready before the next step.
+"""
 
 import itertools
 import time

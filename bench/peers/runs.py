@@ -1,6 +1,21 @@
-"""Each system runs twice. Its first engine stores prompts, and its second engine finds only their files.
+"""`peers`: the time to first token of a hit with kvledger, LMCache and vLLM's offloading, from memory and from disk.
 
-The systems take turns for each prompt, so that a slow minute of the machine hits all of them.
+Each system runs in vLLM's API server, with a disk tier in `TMPDIR` and enough memory for all prompts. It runs twice:
+its first engine stores the prompts, and its second engine finds only their files. The systems take turns for each of 12
+prompts, so that a slow minute of the machine affects all of them. They need 20 GiB of memory together.
+
+- LMCache 0.5.7.post1 runs its server with `fs_native`, and `LMCacheMPConnector` with `engine_driven` copies. The
+  benchmark installs it into `.cache/peers`, and turns its usage tracking off.
+- vLLM's `OffloadingConnector` has the tier `fs`. Its copies need CUDA, so memory copies on one thread replace them.
+  These copies are written for vLLM 0.32.
+
+The model has random weights and 128 KiB of KV for each token, and a prompt has 2,048 tokens. A time covers the HTTP
+request for one token, with the local prefix cache empty. An output is correct if it has the computed token, with a log
+probability within 0.001.
+
+Before a hit from the disk, all processes restart, and the files leave the page cache. The host of a virtual machine may
+cache the disk, so the benchmark reads all files once beforehand. For the last row, the middle half of each file is
+overwritten with zeros while no process runs.
 """
 
 import contextlib

@@ -1,4 +1,9 @@
-"""A real engine for each side, without a disk tier."""
+"""A real engine for each side, without a disk tier.
+
+The engines use the model and the stand-in for offloading's copies that runs.py describes. Each connector has its
+defaults, except that its store is only as large as the prompts need. The sides take turns, and need about 14 GiB of
+memory together. The hits in vLLM's local prefix cache run on the first side's engine.
+"""
 
 import contextlib
 import tempfile

@@ -1,1 +1,1 @@
-"""Replays a request trace through vLLM's scheduler, each connector and a real Mooncake store. bench/README.md has the method."""
+"""Replays a request trace through vLLM's scheduler, each connector and a real store. runs.py has the method."""

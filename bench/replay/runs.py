@@ -1,4 +1,26 @@
-"""Which replays run, and the tables and plots of the prompt tokens that they computed."""
+"""`replay`: the share of a trace's prompt tokens that engines compute, by the size of their store.
+
+vLLM's scheduler, the connectors and the store are real, and each connector's master has that connector's defaults. The
+model is simulated, with the proportions of a published one. Each figure is a single replay in the simulated time of
+`bench/simulated`. Threads and the master remain real, so repeated replays differ by up to 1.3 points with a small
+store, and a slow machine may favour kvledger by some tenths of a point.
+
+- Each request goes to a random engine, or with `--routing session` to its session's engine. Each engine has a local
+  prefix cache of 524,288 tokens, or of the longest prompt. With Llama, two engines' caches hold 478 GiB for the
+  published agents, and 320 GiB for the chats.
+- The engines take turns. The clock jumps to each request's timestamp, and moves 2 ms for each 512 computed tokens. It
+  also waits for kvledger's removal of old states, except with versions up to 0.6.0 under `--against`.
+- Copies take no simulated time. kvledger has `decline_slow_loads: false`, because it would measure their real time. The
+  in-tree connector never declines a hit.
+- Token counts are divided by 32. A block has 8 KiB, and a state is larger in the model's proportion. With compression,
+  blocks hold a real model's KV.
+- A step stands for 65,536 tokens, which makes a replay faster. Write-back must save a few steps ahead, so it gets
+  vLLM's usual 8,192 tokens, with the same cache. Its copies are real, and pin their blocks for two steps. A model with
+  recurrent state writes through under either policy, so any difference there is noise.
+- In the part `folder`, the memory is emptied after each request, so that hits come from the disk tier.
+- A failed load is no hit. The requests of `--warm-up` only fill the store, and their hits do not count.
+- The columns `plan` show what `kvledger plan` predicts. Its "endless store" is an unlimited cache.
+"""
 
 import os
 import tempfile

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import commits, plots, report
+from bench import commits, plots, report, result_files
 from bench.busy_gpu.cases import FROM_MEMORY, NEW
 from bench.busy_gpu.runs import summary
 from bench.gpu import Event, Timetable
@@ -158,6 +158,34 @@ def test_a_plot_is_the_same_file_when_drawn_again(tmp_path: Path) -> None:
     assert "kvledger" in (tmp_path / "a.svg").read_text()
 
 
+def test_the_plot_of_a_replay_has_only_the_two_connectors_and_the_limit(tmp_path: Path) -> None:
+    curve = published(RESULTS / "replay").curves[0]
+    assert len(curve.series) > 3
+    plots.write(curve, tmp_path / "a.svg")
+    legend = (tmp_path / "a.svg").read_text().partition('id="legend_1"')[2]
+    labels = re.findall("<!-- (.*) -->", legend)
+    assert labels == ["unlimited cache (calculated)", "kvledger", "vLLM's in-tree connector"]
+
+
+def test_a_run_adds_no_plot_to_the_published_results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(result_files, "PUBLISHED", tmp_path / "published")
+    shown = tmp_path / "published" / "kimi-k3.svg"
+    shown.parent.mkdir()
+    shown.touch()
+    for folder in ("published", "own"):
+        Results(tmp_path / folder).finish(published(RESULTS / "replay"))
+    assert list(shown.parent.glob("*.svg")) == [shown]
+    assert shown.stat().st_size > 0
+    assert {plot.name for plot in (tmp_path / "own").glob("*.svg")} == {"kimi-k3.svg", "llama.svg"}
+
+
+def test_a_page_names_its_build_and_where_its_method_is() -> None:
+    notes = report.configuration(["peers"], quick=False) | {"commit": "1234abcd"}
+    page = report.page(Findings(notes=notes, tables=["a table"]))
+    assert "kvledger at commit 1234abcd" in page
+    assert "`bench/peers/runs.py` describes the method" in page
+
+
 def test_an_unknown_benchmark_is_refused_with_the_names_there_are() -> None:
     run = bench("nonsense")
     assert run.returncode == 2
@@ -236,7 +264,7 @@ def test_the_comparison_shows_all_seeds_and_the_worst_seed(tmp_path: Path, monke
     found = summary("title", {side: list(map(seed, ms)) for side, ms in times.items()}, TITLES).findings()
     ratio = found.notes["rows"]["mean TTFT of hits from memory, against vLLM's own cache"]["kvledger"]
     assert (ratio["typical"], ratio["worst"]) == (1.25, 2)
-    found.notes.update(quick=False, failed=[], versions={"kvledger": "1.0", "vllm": "2.0"})
+    found.notes.update(report.configuration(["busy_gpu"], quick=False), failed=[])
     Results(tmp_path / "memory").finish(found)
     monkeypatch.setattr(generated, "RESULTS", tmp_path)
     table = generated.times_table(

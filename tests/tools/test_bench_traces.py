@@ -78,7 +78,11 @@ def test_a_benchmark_that_fails_keeps_the_earlier_results(file, tmp_path, monkey
     def replay(outcome):
         monkeypatch.setitem(sys.modules, "bench.replay.runs", SimpleNamespace(run=Mock(side_effect=[outcome])))
         code = command.main()
-        return code, (tmp_path / "replay/result.md").read_text(), (tmp_path / "replay/unfinished").exists()
+        return (
+            code,
+            (tmp_path / "replay/result.md").read_text().rpartition("\n\n")[2],
+            (tmp_path / "replay/unfinished").exists(),
+        )
 
     monkeypatch.setattr(sys, "argv", ["bench", "replay", "--trace", str(file), "--results", str(tmp_path)])
     assert replay(Findings(tables=["first"])) == (0, "first\n", False)
