@@ -161,3 +161,18 @@ def test_the_files_and_folders_of_the_scheduler_side_have_an_order() -> None:
                 graph.setdefault(".".join(own[:depth]), set()).add(".".join(used[:depth]))
     assert "kvledger.scheduler.receipts" in graph["kvledger.scheduler.upkeep"]
     assert cycles(graph) == set()
+
+
+def test_only_the_operators_tools_import_the_operators_tools() -> None:
+    """So an engine loads none of them. Imports in functions and for types count, too."""
+    tools = ("kvledger.cli.", "kvledger.analysis.")
+    importers = set()
+    for path in PACKAGE.rglob("*.py"):
+        if any(f"{name}.".startswith(tools) for name in imported_names(ast.parse(path.read_text(encoding="utf-8")))):
+            importers.add(path.relative_to(PACKAGE).parts[0])
+    assert importers == {"cli", "analysis", "__main__.py"}
+
+
+def test_the_runtime_knows_nothing_of_the_rest() -> None:
+    used = {name for module, uses in modules().items() if module.startswith("kvledger.runtime") for name in uses}
+    assert {name.split(".")[1] for name in used} == {"runtime", "errors", "protocol"}

@@ -1,1 +1,4 @@
-"""The `kvledger` command: what an operator asks outside a running engine. Nothing here is imported by the connector."""
+"""The `kvledger` command: its options, its output, and the checks that an operator runs. No engine imports this folder.
+
+Calculations on recorded requests belong in `analysis/`.
+"""

@@ -1,4 +1,4 @@
-"""The disk tier: a folder with one file for each key, which the ranks read and write themselves (`docs/internals/tiers.md`).
+"""The disk tier: a directory with one file for each key, which the ranks read and write themselves. Begin with `tier.py`.
 
-The file system is the only index, so any number of engines and hosts can share a folder. Model: `spec/models/DiskTier.tla`.
+The file system is the only index, so any number of engines and hosts can share the directory. Model: `spec/models/DiskTier.tla`.
 """

@@ -1,1 +1,4 @@
-"""The only place that talks to Mooncake. `mooncake.store` itself is imported when a client connects, not before."""
+"""The clients of Mooncake: the calls to the store and its master, their error codes, and reconnecting.
+
+No other folder talks to Mooncake. Its Python package is imported only when a client connects.
+"""

@@ -1,1 +1,4 @@
-"""Observers: what the protocol did, for people and for TLC. They cost nothing when off and cannot hurt when on."""
+"""What an engine tells the outside: metrics, KV events, log lines at start, and event recordings for TLC.
+
+Code here only watches. It decides no save or load, and its failure must not reach a request.
+"""

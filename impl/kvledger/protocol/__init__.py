@@ -1,4 +1,7 @@
-"""The ground floor: the part that `spec/MooncakeStore.tla` specifies. Pure Python, sans I/O, threads and clocks."""
+"""The rules that decide when a KV block is pinned, saved, loaded and released, as `spec/MooncakeStore.tla` specifies them.
+
+This is pure Python, without I/O, threads, clocks or tensors, so the model's traces can be replayed on it.
+"""
 
 from kvledger.protocol.breaker import Breaker
 from kvledger.protocol.jobs import (

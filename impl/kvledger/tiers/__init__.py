@@ -1,1 +1,4 @@
-"""The tiers below the store's memory: their list, their wrapper, and the old store. `kvledger/tier.py` is their interface."""
+"""What all tiers below the store's memory share: their list, and the wrapper that watches each call.
+
+The old store of an upgrade is here, too. `kvledger/tier.py` is the interface of a tier, and `disk/` is the disk tier.
+"""

@@ -3,6 +3,12 @@
 Requests of the same *circle* must hit each other's blocks. A request has no circle if it may have touched KV of other weights.
 Where the keys depend on the moment at which kvledger looks at the weights, the engine gets a circle of its own.
 The account only demands saves and hits. The marks decide whether a save or a hit is right.
+
+Engines with equal readable weights are in one circle, and so are engines with one version of a training run. An engine with
+private keys has its own circle. So has an adapter from files that counts as written, unless it may bypass the store. A
+request has no circle if its engine changed before it was idle again, or if a refused reset may have made that engine stop
+saving. After a change, a request also has no circle if vLLM may still cache its conversation or its pictures, or if the
+second connector has loaded it. Only a request without a circle may compute mixed marks.
 """
 
 from collections.abc import Callable, Hashable

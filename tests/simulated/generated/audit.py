@@ -1,7 +1,7 @@
 """Reads each stored block back, also if no request has hit it. Ranks of its own load the blocks, so every format works.
 
 An epoch stands for the weights with which an engine has first used it. So does the salt of an adapter without files.
-All objects under that epoch and salt must have the marks of just these weights.
+All objects under that epoch and salt must have the marks of just these weights, so no object has mixed marks.
 """
 
 import hashlib

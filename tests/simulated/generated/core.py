@@ -1,4 +1,12 @@
-"""Lets an engine take vLLM's calls. Pauses, sleeps and resets run vLLM's own code, and each rank has a few real tensors."""
+"""Lets an engine take vLLM's calls. Pauses, sleeps and resets run vLLM's own code, and each rank has a few real tensors.
+
+kvledger reads these tensors unless `read_weights` is off. One of them may be packed. With `fixed_weights`, only vLLM's own
+call writes. Without `read_weights`, the reset after a write within the process always reaches the connector.
+
+A mark depends on the test's own checksum of these tensors at the time of the forward. A request writes *mixed* marks once it
+has computed on KV or an encoder output of other weights. The second connector goes on loading KV of old weights until its
+reset. A load must bring the marks of the weights that the engine had when the load began.
+"""
 
 import contextlib
 import zlib

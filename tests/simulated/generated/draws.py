@@ -1,4 +1,15 @@
-"""Hypothesis's strategies. The weights favour hybrid models, and lengths near the ends of blocks."""
+"""Hypothesis's strategies. The weights favour hybrid models, and lengths near the ends of blocks.
+
+A quarter of the set-ups without recurrent state have `--no-enable-prefix-caching`, on both engines or only on the first. The
+reference keeps its cache, so these engines owe the same hits. `--without-local-cache` draws only such set-ups.
+
+A story may also end with a busy queue: a hit waits behind a long prompt or for blocks, and another long prompt follows. The
+run counts the steps with a prefetch, and those in which a prefill waits for a hit. Some set-ups allow that wait to last an
+hour, so a forgotten wait shows as a request without an end.
+
+Every sixth set-up has `write_policy: write_back`. Most of them have full attention and a cache of 512 blocks. An engine that
+must write through, because of its model, role or flags, owes the usual hits.
+"""
 
 import dataclasses
 import functools

@@ -1,6 +1,15 @@
 """The known misses that `kvledger explain` calls evictions, although the store has evicted nothing.
 
 Each rule looks at two requests with a common prefix. `found.toml` has a strict expected failure for each rule's name.
+
+`explain` calls a block evicted if its save has failed, was refused, or was deferred by write-back, and the test accepts
+that. The same holds for a block that is missed because of unchecked copies or DSpark (`reference.py`). Three more misses
+count as evicted by mistake:
+
+- A window or state was never saved, because a prompt forks within the last block or the answer of an earlier request, or
+  continues a disturbed request.
+- A request misses a save that may still be open, because the engines have not been idle since that save's request.
+- A decode engine with `save_decode_cache` has served a prompt that no prefill engine has saved.
 """
 
 import itertools

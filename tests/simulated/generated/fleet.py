@@ -1,4 +1,14 @@
-"""Plays stories on two engines with one store, and judges them."""
+"""Plays stories on two engines with one store, and judges them.
+
+The first engine copies on the code path of a GPU, and the second on that of a CPU. A model keeps its first layers, and each
+rank has the heads that it would have among eight ranks.
+
+The local prefix cache can be wrong after a failed step, and after a second connector's load has failed within a step. A
+streaming-input session can compute on a token that vLLM has dropped, if the model has states or a draft, and a concurrent
+request with the same beginning can hit that KV. The story then goes on, and the store must stay right. kvledger may refuse a
+block only in these cases, after NaN, after a failed load, after vLLM has taken a step back, or after the engine's weights or
+keys have changed.
+"""
 
 import itertools
 import time

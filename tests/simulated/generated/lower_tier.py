@@ -2,6 +2,9 @@
 
 No engine writes a read-only tier or the old store. These tiers get the memory's objects just before a story empties the memory,
 as if earlier engines had filled them. So the reference demands the same hits of every tier.
+
+The tier is the tests' database, that database as a read-only tier, or the old store of an upgrade. Each story with a tier
+ends with two more retries, the second on an empty memory.
 """
 
 import contextlib

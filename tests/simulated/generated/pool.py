@@ -1,4 +1,15 @@
-"""Watches vLLM's block pool, and acts as the other work that makes a real engine short of blocks."""
+"""Watches vLLM's block pool, and acts as the other work that makes a real engine short of blocks.
+
+With write-back, other work may bring the cached blocks close to their eviction just before a turn, so that write-backs run
+beside that turn's troubles and calls. It may then overwrite up to 64 free blocks in each step. All rules about wrong KV,
+faults and held blocks apply, and vLLM's free queue must stay intact. The store may lack the blocks of a cancelled
+write-back.
+
+Before a story empties the caches, other work evicts all blocks slowly. From then on, the earlier requests must hit as with
+write-through. A request is excused if its engine had an incident or a trainer's call in between, or if other work has
+overwritten blocks during a turn. Kept prefixes and streaming input must be stored at once. No story loses a popular prompt,
+because write-back does not recheck local hits.
+"""
 
 import contextlib
 from collections.abc import Iterator

@@ -1,6 +1,33 @@
 """What a request must hit. One engine without a connector, and with a large prefix cache, gets the fleet's requests.
 
 That engine also checks the marks of its own hits, which is the control for the marks.
+
+A request may hit less than on the reference in these cases, some of which `fleet.py` decides:
+
+- A role, a setting or a request's option turns the save or the load off.
+- In a full store, a story on a model with states or windows has written so much that its superseded states may be evicted
+  (`ballast.py`).
+- The second connector takes the load. If it loads within a step, kvledger stops saving and counts a fault.
+- The request that would have saved the blocks was aborted, ran at the same time, ran beside a failed step, or may have
+  computed on wrong KV.
+- The store has failed in this story, or an engine has computed NaN.
+- The two requests belong to different circles, or one of them belongs to no circle.
+- With `decline_slow_loads`, the engine has counted a declined load.
+- A request had another hit or other steps than on the reference. Then only those states count that vLLM has cached in both.
+  Without the local prefix cache, the windows count if both requests have the same fork, and the request has no streaming
+  input.
+- A request was preempted. Then the state at its answer's end does not count, because vLLM may never compute that state
+  again.
+
+Five more exceptions are real losses of hits. Each has a strict expected failure in `found.toml`, which fails once the loss
+is fixed:
+
+- An engine whose ranks hold copies has not yet computed a whole block, and so has not compared these copies.
+- With decode-context parallelism or after a second connector's load, a fork lies within a block of attention. The store then
+  has the state at the start of that block.
+- With DSpark, the token after a hit must be equal, too.
+- With DSpark, a request with pictures shares no block with a request without pictures.
+- A second connector keeps the blocks of an ended request. The recurrent state at the answer's end is then not saved.
 """
 
 import dataclasses

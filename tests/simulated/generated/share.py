@@ -1,6 +1,11 @@
 """Tells which share of vLLM's lines a run has executed, and which lines are new in the installed release.
 
 `known_lines.txt` has a short digest of each line of the release that was last reviewed, and so holds none of vLLM's code.
+
+`left_out.toml` names the functions and branches that do not count, each with its reason. It also lists each field of vLLM's
+scheduler and cache configuration that is not drawn, and a test fails for any other field.
+
+The reference's requests do not count. Thirty minutes shall reach 95 % of the lines that count.
 """
 
 import itertools

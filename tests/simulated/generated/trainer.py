@@ -1,6 +1,20 @@
 """Makes the calls of an RL trainer or an operator to one engine: updates, probes, pauses, sleeps and resets.
 
 The calls may come in any order. The trainer adds only what vLLM or a setting demands, such as a wake-up before a write.
+
+The trainer calls one engine or both, before a request or while that request waits, loads or computes. Most of these stories
+end with a turn that continues a cached conversation across an update. These calls are drawn:
+
+- Update: a worker extension or `reload_weights` writes, or the trainer writes within the ranks' process and then resets. The
+  update is a checkpoint, the start's weights, or equal weights. It may also change one bit, two rows or a scale of the last
+  rank, or fail halfway.
+- Invisible change: a worker extension changes the marks, but no tensor. The trainer undoes that change before the next
+  update.
+- Adapter: an adapter without files is added or replaced.
+- Probe: the method is empty, only reads, or is in `read_only_calls`.
+- Pause, sleep: each mode and both levels, with and without a reset of the connector. The weights may wake before the cache.
+- Reset: with and without the connector and the running requests. vLLM refuses many of these resets.
+- Version: equal versions mean equal weights, as `training_run` assumes.
 """
 
 import contextlib

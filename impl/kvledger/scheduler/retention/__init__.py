@@ -1,1 +1,1 @@
-"""Keeps the prefix of a request in the store for a time. In the model this only makes evictions rarer."""
+"""Keeps a request's prefix in the store for a time that the request or a router has asked for."""
