@@ -103,7 +103,7 @@ class Settings:
         config_values.choice("embedded", "standalone-store"),
         "Whether the engine contributes memory to your own master. With `embedded`, each rank contributes "
         "`global_segment_size`, and the KV in that memory is lost when the engine stops. Choose `standalone-store` if "
-        "`kvledger store` provides the memory. Setting `global_segment_size` to 0 also selects `standalone-store`.",
+        "`kvledger store` provides the memory. A `global_segment_size` of 0 also selects that mode.",
         group=Group.CLUSTER,
         hits=Hits.KEPT,
     )
@@ -111,9 +111,9 @@ class Settings:
         4 * _GIB,
         config_values.size_or_auto,
         "How much memory the local store has. Raise it if evictions are lowering the hit rate. With `auto`, the store "
-        "grows to hold three times the engine's KV cache, if the host has enough memory. With your own master, this "
-        "is the memory that each `kvledger store` process or each rank contributes (see `mode`), and `auto` is not "
-        "allowed.",
+        "grows to [a size that fits the engine](docs/guides/storage.md#a-size-that-fits-the-engine). With your own "
+        "master, this is the memory that each `kvledger store` process or each rank contributes (see `mode`), and "
+        "`auto` is not allowed.",
         group=Group.MAIN,
         hits=Hits.KEPT,
     )
@@ -209,8 +209,7 @@ class Settings:
         "write_through",
         config_values.choice("write_through", "write_back"),
         "When a block is saved: as soon as it is computed (`write_through`), or shortly before vLLM evicts it "
-        "([`write_back`](docs/guides/storage.md#write-back)). Choose `write_back` if you use sticky routing and the "
-        "store is no more than about twice the size of all GPUs' KV caches combined.",
+        "([`write_back`](docs/guides/storage.md#write-back)). Write-back helps with sticky routing and a small store.",
         group=Group.MAIN,
         hits=SkippedUnless(value="write_through"),
     )
@@ -252,8 +251,7 @@ class Settings:
         config_values.flag,
         "Your promise that nothing modifies the running engine's model. The engine then keeps its keys, without "
         "rereading the weights, after a pause, a sleep, a cache reset or an unknown call to its ranks. Turn it on if "
-        "such calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights), or if reading the "
-        "weights takes too long.",
+        "such calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights) or take too long.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -343,9 +341,9 @@ class Settings:
     transfer_mode: Literal["auto", "staged", "direct"] = setting(
         "auto",
         config_values.choice("auto", "staged", "direct"),
-        "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but has fewer safety checks and "
-        "has not run on a GPU. An engine with a disk tier or two stores always uses staged transfers. With RDMA, set "
-        "`staged` to [share the cache with engines that use "
+        "`staged` and `auto` copy KV through host memory. `direct` avoids that copy, but has [more "
+        "limits](docs/reference/limits.md#gpus). An engine with a disk tier or two stores always uses staged "
+        "transfers. With RDMA, set `staged` to [share the cache with engines that use "
         "TCP](docs/reference/sharing.md#different-tensor-parallel-sizes).",
         group=Group.TRANSFERS,
         hits=Hits.KEPT,
@@ -360,9 +358,8 @@ class Settings:
     staging_bytes: int = setting(
         384 * _MIB,
         config_values.size(),
-        "The size of the host buffer through which each rank copies KV. Half is for saves and half is for loads, and "
-        "a rank allocates only the halves that it uses. The default grows to hold at least 8 blocks, and [is larger "
-        "with a GPU](docs/reference/limits.md#host-memory). Lower it if you are short of host memory.",
+        "The size of the host buffer through which each rank copies KV. The default [depends on the host and the "
+        "model](docs/reference/limits.md#host-memory). Lower it if you are short of host memory.",
         group=Group.TRANSFERS,
         hits=Hits.KEPT,
     )
@@ -586,7 +583,8 @@ class Settings:
         None,
         config_values.optional(config_values.count(at_least=1)),
         "The number of storage nodes (memory owners) across which the local store or `kvledger store` splits its "
-        "memory, up to 32. Raise it if transfers over TCP are slow while cores are idle.",
+        "memory, up to 32. The default is at most 8, depending on the host's cores and GPUs. Raise it if transfers "
+        "over TCP are slow while cores are idle.",
         group=Group.TRANSFERS,
         hits=Hits.KEPT,
     )
