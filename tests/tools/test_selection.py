@@ -126,15 +126,15 @@ def test_a_change_concerns_the_tests_of_its_part(collect, file, concerned):
 @pytest.mark.parametrize(
     ("file", "marker", "is_imported"),
     [
-        ("unit/test_keys.py", "quick", True),
-        ("conformance/test_kvledger.py", "quick", True),
-        ("integration/test_hits.py", "quick", False),
-        ("integration/test_hits.py", "not quick", True),
+        ("tests/unit/test_keys.py", "quick", True),
+        ("tests/conformance/test_kvledger.py", "quick", True),
+        ("tests/integration/test_hits.py", "quick", False),
+        ("tests/integration/test_hits.py", "not quick", True),
     ],
 )
 def test_a_stage_imports_only_the_files_with_its_marker(file, marker, is_imported):
     config = SimpleNamespace(option=SimpleNamespace(markexpr=marker))
-    assert (conftest.pytest_ignore_collect(ROOT / "tests" / file, config) is None) == is_imported
+    assert (conftest.pytest_ignore_collect(ROOT / file, config) is None) == is_imported
 
 
 def flat(lanes):
