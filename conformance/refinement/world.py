@@ -169,7 +169,7 @@ class Objects:
     """The store: what lies under kvledger's own keys. Answers its lookups at once."""
 
     client = None
-    unread_rechecks = ()
+    has_work = False
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks

@@ -3,6 +3,8 @@
 import sys
 from collections import Counter
 
+import pytest
+
 from harness.faults import Fault, Gate
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT
@@ -59,6 +61,20 @@ def test_a_quiet_step_makes_few_calls(engines):
     assert calls.total() <= MOST_CALLS, calls
 
 
+@pytest.mark.parametrize("policy", ["write_through", "write_back"])
+def test_each_part_is_asked_for_work(engines, policy):
+    """If this fails, give the new part a `has_work`, and add it to `SchedulerSide._parts`."""
+    side = engines(write_policy=policy).connector.scheduler_side
+    parts = {
+        name: part
+        for name, part in vars(side).items()
+        if hasattr(part, "has_work") or type(part).__module__.startswith("kvledger.scheduler.")
+    }
+    assert ("_write_back" in parts) == (policy == "write_back")
+    assert [name for name, part in parts.items() if not any(part is asked for asked in side._parts)] == []
+    assert [name for name, part in parts.items() if part.has_work] == []
+
+
 def hold_lookups(engine):
     gate = Gate(timeout_s=HANG_S)
     engine.clients["lookup"].add(Fault(operation="exists", gate=gate))
@@ -84,6 +100,25 @@ def test_a_request_that_finds_no_place_gets_its_lookup_and_its_prefetch(engines,
     await_lookups(engine)
     steps(engine)
     wait_until(lambda: len(engine.stored_keys()) == 5 + 4)
+
+
+def test_the_end_of_a_prefetch_is_work_until_the_ranks_are_told(engines, tmp_path):
+    settings = {"disk_dir": str(tmp_path), "max_num_seqs": 1, "lookup_timeout_s": HANG_S, **SIZE}
+    writer, engine = engines(**settings), engines(**settings)
+    writer.serve("saves", OTHER)
+    writer.await_files()
+    writer.forget_objects()
+    decode(engine)
+    engine.add("waits", OTHER)
+    engine.step()
+    await_lookups(engine)
+    steps(engine)
+    hits = engine.connector.scheduler_side._hits
+    assert not hits.has_work
+    engine.abort("waits")
+    assert hits.has_work
+    engine.step()
+    assert not hits.has_work
 
 
 def test_a_late_answer_to_a_recheck_is_heard(engines):

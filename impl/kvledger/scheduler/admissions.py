@@ -5,6 +5,7 @@ request again in the same schedule that lists the id as preempted (contract G7).
 apart.
 """
 
+from collections.abc import Sized
 from typing import TYPE_CHECKING
 
 from kvledger.scheduler.request_state import Admission, RequestState
@@ -14,7 +15,16 @@ if TYPE_CHECKING:
 
 
 class Admissions(dict[str, Admission]):
-    """The newest admission of each request id."""
+    """The newest admission of each request id. `requests` are all that vLLM has, admitted or not."""
+
+    def __init__(self, *, requests: Sized) -> None:
+        super().__init__()
+        self._requests = requests
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a request waits in vLLM's queue. Its lookup and its prefetch must go on meanwhile."""
+        return len(self._requests) != len(self)
 
     def current(self, request: "Request") -> Admission | None:
         """The admission of this very request object, unless vLLM has preempted the request since."""

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 class Blocks:
     """vLLM hands over the pool and the tables after it has built the connector."""
 
+    has_work = False  # it acts only when another part calls it
+
     def __init__(self, plan: GroupPlan, engine: Engine) -> None:
         self._engine = engine
         self._plan = plan

@@ -42,6 +42,8 @@ class _RequestWriter(Writer):
 class ConfirmedBlocks:
     """vLLM's block pool calls `allocated`, `hashed` and `moved`. Whoever has only ids calls `marks` directly."""
 
+    has_work = False  # `begin_step` and `end_step` run in quiet steps, too
+
     def __init__(self, blocks: Blocks, faults: Faults) -> None:
         self._blocks = blocks
         self._faults = faults

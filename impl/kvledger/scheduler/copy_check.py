@@ -47,6 +47,11 @@ class CopyCheck:
         return bool(self._open) and self.difference is None
 
     @property
+    def has_work(self) -> bool:
+        """Whether a group still needs a sample, which any later step may give."""
+        return self.wants_blocks
+
+    @property
     def awaits_samples(self) -> bool:
         return bool(self._asked)
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 class EarlyLoads:
     """`Facts` says why each fact of the engine is needed."""
 
+    has_work = False  # it keeps nothing from step to step
+
     engine: Engine
 
     @property

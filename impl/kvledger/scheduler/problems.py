@@ -17,6 +17,8 @@ _OF_LAST_SAVE = {
 class HeardProblems:
     """A rank speaks only with its reports, so these problems begin and end only while the engine saves or loads."""
 
+    has_work = False  # it only collects problems
+
     def __init__(self) -> None:
         self.lasting: set[Problem] = set()
         """These end only with the engine."""

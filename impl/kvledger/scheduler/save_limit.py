@@ -29,6 +29,8 @@ REASON = "larger_than_store"
 class SaveLimit:
     """How many leading tokens of a request fit into the store. A `memory_bytes` of 0 means that there is no limit."""
 
+    has_work = False  # its own thread asks the master
+
     def __init__(self, context: Context, memory_bytes: float, read_space: Callable[[], Space | None]) -> None:
         self._plan = context.plan
         self._meter = context.meter

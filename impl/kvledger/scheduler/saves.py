@@ -80,6 +80,11 @@ class Saves:
         self.discard: list[Job] = []
         """Jobs for the next `StepPlan.discard`."""
 
+    @property
+    def has_work(self) -> bool:
+        """Whether a request may have blocks left to save. With recurrent state, vLLM may hand over a state in any step."""
+        return bool(self.pending) or self.plan.recurrent
+
     def begin(self, admission: Admission) -> None:
         self.pending[admission] = None
         if self._write_back is not None:

@@ -46,6 +46,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.scheduler.part import Part
 from kvledger.scheduler.problems import HeardProblems
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.save_limit import SaveLimit
@@ -123,7 +124,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """Kinds of jobs that are not made: by role, because a rank cannot run them any more, or after `CopyCheck`."""
         self._requests: dict[Request, RequestState] = {}
-        self._admissions = Admissions()
+        self._admissions = Admissions(requests=self._requests)
         self._arrivals = itertools.count()
         self._accepted: list[AcceptedLoad] = []
         self._cancelled: list[int] = []
@@ -160,6 +161,23 @@ class SchedulerSide(OldSchedulerCalls):
             prompts=not decoded_only,
             write_back=self._write_back,
         )
+        parts: tuple[Part | None, ...] = (
+            self._saves,
+            self._admissions,
+            self._hits,
+            self._lookups,
+            self._copy_check,
+            self._write_back,
+            self._weights,
+            self._upkeep,
+            self.blocks,
+            self.confirmed,
+            self.early_loads,
+            self.heard_problems,
+            self.save_limit,
+        )
+        self._parts = tuple(part for part in parts if part is not None)
+        """The parts that are asked for work. `test_quiet_steps.py` fails if one is missing here."""
         events = Events(
             pool=self.confirmed if plan.groups else None,
             step_ended=lambda output: self.step_ended(output),  # noqa: PLW0108 - a subclass may wrap it later
@@ -287,7 +305,7 @@ class SchedulerSide(OldSchedulerCalls):
     def build_step(self, output: "SchedulerOutput") -> StepPlan:
         """The plan of a step: the end of `Compute`, `AdmitCompute`, `AdmitLoad`, `SiblingLoads` and `EmptyStep`.
 
-        Every step follows the weights and awaits its confirmation. A quiet step (`_may_be_quiet`) needs nothing else.
+        Every step follows the weights and awaits its confirmation. A quiet step (see `Part`) needs nothing else.
         """
         forward = bool(output.num_scheduled_tokens)
         if forward:  # an empty step may come in the middle of an update, or while the ranks sleep
@@ -302,7 +320,8 @@ class SchedulerSide(OldSchedulerCalls):
         self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
         if not is_quiet:
-            self._quiet_tokens = tokens if self._may_be_quiet() else None
+            has_work = self.has_open_jobs() or any(part.has_work for part in self._parts)
+            self._quiet_tokens = None if has_work else tokens
         return StepPlan(
             namespace=self._agreement,
             jobs=(*loads, *stores),
@@ -318,21 +337,6 @@ class SchedulerSide(OldSchedulerCalls):
             early_loads=early_loads,
             # `StartsAtBind`: the forward of a load's own step never uses the targets (contract G1).
             loads_at_bind=bool(loads) and self._engine.facts.is_alone,
-        )
-
-    def _may_be_quiet(self) -> bool:
-        """Whether this step leaves nothing for `_find_work`. Whatever waits for a later step must be listed here.
-
-        Further steps with as many tokens are then quiet, until vLLM brings, admits, preempts or ends a request, the
-        epoch changes, or write-back has to move on. No report can come meanwhile, because no job is open.
-        """
-        return not (
-            self._saves.pending
-            or self.has_open_jobs()
-            or len(self._requests) != len(self._admissions)  # a request waits in vLLM's queue
-            or (self._lookups is not None and self._lookups.unread_rechecks)
-            or self._copy_check.wants_blocks
-            or self._plan.recurrent  # vLLM may hand over a state in any step
         )
 
     def _wake(self) -> None:

@@ -51,6 +51,8 @@ class Store(NamedTuple):
 class Upkeep:
     """Has one method for each event in a request's life. Without a `store`, it ages no objects and writes no record."""
 
+    has_work = False  # `take_uses` runs in quiet steps, too
+
     def __init__(
         self,
         context: Context,

@@ -24,6 +24,8 @@ class Weights:
     `drop_lookups` is called when an adapter's blocks get new names.
     """
 
+    has_work = False  # `follow` runs in quiet steps, too
+
     def __init__(self, context: Context, drop_lookups: Callable[[], None]) -> None:
         engine = context.engine
         self.adapters = context.adapters

@@ -43,6 +43,8 @@ class _Demand(NamedTuple):
 class WriteBack:
     """`requests` are all that vLLM has, the oldest first. `wake` ends a run of quiet steps."""
 
+    has_work = False  # it calls `wake` when the margin has to move on
+
     def __init__(
         self, context: Context, requests: Collection["Request"], admissions: Admissions, wake: Callable[[], None]
     ) -> None:

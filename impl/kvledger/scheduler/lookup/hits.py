@@ -127,6 +127,11 @@ class Hits:
         self.declined = 0
         """The number of requests that loaded nothing from the store, and computed blocks that the store had."""
 
+    @property
+    def has_work(self) -> bool:
+        """Whether the ranks must be told of a change to the prefetches. `Admissions` answers for the waiting requests."""
+        return self.prefetches.have_news
+
     def arrived(self, state: HitState) -> None:
         if self._asked is not None:
             # Behind a long step the request may have to wait, and its prefetch can begin a whole step earlier.
