@@ -3,6 +3,7 @@
 What may live here: the set and its bound. Model: the variable `knownStored`, properties `KnownIsStored` and `MissForgets`.
 A wrong entry costs a hit, never data: entries go when a lookup misses them, on reset, and the older half of them when
 the younger half is full. Only an answer of the store makes an entry young: a save, a load or a recheck. A use proves nothing.
+Forgetting a hash is harmless, because a save of a block that the store already has changes nothing.
 """
 
 from collections.abc import Collection, Iterable, Iterator

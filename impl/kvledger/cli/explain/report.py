@@ -1,4 +1,8 @@
-"""What `kvledger explain` says of its tallies. The fields of `Report` are those of `--json`."""
+"""What `kvledger explain` says of its tallies. The fields of `Report` are those of `--json`.
+
+Each `share` is a fraction of the `computed_tokens` of the report, group or tenant that contains it. Times are in
+milliseconds since 1970, and positions count tokens from 0. `Verdict` is defined in `verdict.py`.
+"""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -18,6 +22,7 @@ REASONS_OF_REQUEST = frozenset({"no_state", "request_option", "needs_all_tokens"
 class Share:
     cause: Cause
     detail: str
+    """Empty, or a finer cause from `words.py`. For `not_loaded`, it is the reason of the per-request log line."""
     tokens: int
     share: float
     """Of the computed tokens."""
@@ -52,6 +57,7 @@ class Split:
     causes: list[Share]
     """The largest comes first."""
     changes: list[Change]
+    """Up to three places where changes cost the most."""
     verdict: Verdict | None
 
 
@@ -70,6 +76,7 @@ class Report(Split):
     groups: list[Split]
     """Requests with a shared prefix, if their client can avoid some prefill. The largest verdict comes first."""
     incidents: list[Incident]
+    """Up to ten of each kind. Their tokens are also counted in `causes`."""
     warnings: list[str]
 
 

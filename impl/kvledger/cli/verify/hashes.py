@@ -36,9 +36,11 @@ class WrongBlocks:
     """The blocks of one layer that a tier has filled with other bytes than vLLM's own cache had."""
 
     tier: str
+    """Either `memory` or `disk`."""
     rank: int
     layer: str
     blocks: list[int]
+    """Numbered from 0."""
 
     def describe(self) -> str:
         named = ", ".join(map(str, self.blocks[:MOST_NAMED_BLOCKS]))

@@ -65,17 +65,20 @@ class Result:
 
     name: str
     engine: int
+    """The data parallel engine that served the prompt."""
     prompt_tokens: int
     verdict: Verdict
     reason: str
     hit_tokens: int
     computed_s: float | None
+    """None if a part of the prompt was a hit, as in a conversation. The JSON has the time even then."""
     own_hit_s: float | None
     store_hit_s: float | None
     disk_hit_s: float | None
     compared_blocks: int
     wrong_blocks: list[WrongBlocks]
     same_tokens: bool | None
+    """Whether every hit from the store gave the same output tokens as a hit from the local prefix cache."""
     difference: float | None
     difference_of_other_prefix: float | None
     """How much wrong KV would change the answer. This gives `difference` a scale, and has no part in the verdict."""

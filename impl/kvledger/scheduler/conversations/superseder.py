@@ -4,6 +4,8 @@ A turn notes the state at which it has resumed as `CONTINUED`. The note before t
 previous turn has resumed, whichever engine served it. That state is the third newest now, and is superseded. Any hit on a continued
 state makes it a `FORK`, which ages like any block. A turn with several states notes all but its last state as `PASSED`.
 A prefill notes its last state, too, because the next turn may resume at the state of a decode engine.
+
+A conversation keeps its two newest states, so that a client can retry or edit its last turn.
 """
 
 from collections.abc import Callable, Sequence

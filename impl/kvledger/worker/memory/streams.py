@@ -72,4 +72,5 @@ def _new_streams(device: torch.device, count: int) -> list[Any]:
     except DriverError as error:  # as with AMD's GPUs
         logger.info("kvledger: copies use PyTorch's streams of high priority, because %s", error)
         # Each priority has its own pool, and vLLM's compute stream has the default priority.
+        # This is only a fallback, because some models compute on streams of high priority, too.
         return [torch.cuda.Stream(device, priority=-1) for _ in range(count)]
