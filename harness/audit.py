@@ -1,12 +1,13 @@
-"""The audit: every object in the store, compared with KV that an engine without connector computed for its key.
+"""Finds wrong KV in a store: it compares every object with the KV that an engine without a connector computed for its key.
 
 ``python -m harness.audit ORDER.json RESULT.json``. It uses Mooncake's own client and nothing of kvledger, so that a fault in
 kvledger's client cannot hide itself.
 
-A key ends in ``@<namespace>@r<rank shard>[of<shards>]@g<group>@<block hash>``; the block hash says which tokens, the rank
-which heads. With ``of``, the object may be of an engine with another number of ranks, and unless the store reads KV blocks
-directly it has one head after the other, not one layer. Where a draft model reads ahead (EAGLE), the tokens that it reads
-behind the block follow the hash.
+A key ends in ``@<namespace>@r<rank shard>[of<shards>]@g<group>@<block hash>``. The block hash names the tokens, and the
+shard names the heads. With ``of``, the object may come from an engine with another number of ranks. Its bytes are then
+ordered by head, or by layer if transfers are direct. If a draft model reads ahead (EAGLE), the tokens that it reads
+after the block follow the hash.
+
 Recomputed KV may differ in the last bits, since other batch shapes add in another order. So values are compared as numbers,
 and an object is *poisoned* when some value is off by more than a tolerance, as a share of the largest value of its layer, when
 its size is wrong, or when no request could have its key.
@@ -33,7 +34,7 @@ EXAMPLES = 5  # poisoned objects named in the report
 
 @dataclasses.dataclass(slots=True)
 class Findings:
-    """What the audit saw. ``wrong`` counts poisoned objects by what is wrong with them."""
+    """The result of an audit. ``wrong`` counts the poisoned objects by what is wrong with them."""
 
     audited: int = 0
     bit_identical: int = 0
@@ -55,21 +56,28 @@ class Findings:
 
 
 Part = tuple[int, str, int]
-"""Of a record: a tensor's KV heads, its type, and its bytes."""
+"""One tensor's share of a record: its number of KV heads, its data type, and its size in bytes."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Record:
-    """What an object should hold: once, or once for each head, values of these types and bytes."""
+    """The bytes that one object should hold.
+
+    ``parts`` has the data type and byte size of each tensor. In an object that is ordered by head, they repeat for each
+    head.
+    """
 
     data: np.ndarray[Any, Any]
     parts: list[tuple[str, int]]
     checksums: int = 1
-    """In format 2 the object has 16 more bytes for each."""
+    """The number of entries in the object's trailer. In format 2, each adds 16 bytes."""
 
 
 class Expected:
-    """The records that the reference engine wrote: one file per cache group and rank, one record per block hash."""
+    """The KV that the reference engine wrote to files, from which the audit builds the `Record` of any key.
+
+    There is one file for each cache group and rank, with one record for each block hash.
+    """
 
     def __init__(self, folder: Path, index: dict[str, Any], *, direct: bool = False) -> None:
         self.direct = direct

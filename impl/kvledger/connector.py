@@ -1,4 +1,8 @@
-"""vLLM's face: the class that vLLM loads. Delegates to the scheduler side or the rank side; decides nothing."""
+"""The KV connector class that vLLM loads.
+
+vLLM builds it once in its scheduler and once in each rank. It decides nothing, and passes each hook on to
+`SchedulerSide` or `RankSide`.
+"""
 
 from kvledger.vllm_glue.interface import check_hooks, check_names
 
@@ -64,7 +68,9 @@ watch_front_end()
 
 
 class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
-    """Keeps full KV blocks in a Mooncake store, under the protocol of `docs/internals/protocol.md`.
+    """A vLLM KV connector that saves computed KV blocks in a Mooncake store, and loads them instead of computing them again.
+
+    It follows the protocol of `docs/internals/protocol.md`.
 
     If kvledger cannot store a model's KV, the engine logs a warning and serves without the store. `Sides.obstacle` is
     then set, and the hooks do nothing. Each hook checks that itself, because a decorator would add calls to every step.
@@ -75,7 +81,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     """
 
     parts: ClassVar[Parts] = Parts()
-    """What it is made of; a subclass may have others."""
+    """The replaceable parts, such as the store client. A subclass may set others."""
 
     def __init__(self, vllm_config: "VllmConfig", role: KVConnectorRole, kv_cache_config: "KVCacheConfig") -> None:
         super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
@@ -113,7 +119,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """A cache: a lost save is a later miss, so preempted requests keep their tokens in flight."""
+        """No: a lost save only costs a later miss. So vLLM lets preempted requests keep their tokens in flight."""
         return False
 
     @property
@@ -162,9 +168,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def requires_piecewise_for_cudagraph(cls, extra_config: dict[str, Any]) -> bool:
-        """No. With CUDA graphs vLLM asks this within seconds, in the process that starts the engine.
+        """No. But with CUDA graphs, vLLM asks this within seconds of its start, in the process that starts the engine.
 
-        So the settings of all processes are decided here. The local store waits for the engine from now on.
+        So kvledger uses this hook to decide the settings of all processes, and to keep an idle local store from ending
+        before the engine attaches.
         """
         share_vllm_logging()
         decide_in(extra_config, os.environ)
@@ -267,7 +274,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def set_xfer_handshake_metadata_pp_aware(
         self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
     ) -> None:
-        """Under vLLM's engine, the scheduler has asked its ranks already. Other programs get an error here."""
+        """Check that the ranks use the scheduler's store and namespace. Under vLLM's engine, `Sides` has checked that already."""
         if not self._sides.obstacle:
             self._sides.check_ranks([rank for rank in metadata.values() if isinstance(rank, RankHandshake)])
 
@@ -337,7 +344,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         self.rank_side.submit_stores(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        """The rank hands out one result. vLLM asks for its parts through this hook and the next three, so these parts wait."""
+        """Collect the rank's results, and return its finished loads. The rest is kept until vLLM calls the next three hooks."""
         if self._sides.obstacle or not self.rank_side.has_work():
             return None, None
         results = self.rank_side.collect()
@@ -364,7 +371,10 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         return message
 
     def _add_to_message(self, results: StepResults) -> None:
-        """A poll between steps asks for the message only if a load has ended, so the message may hold several results."""
+        """Add results to the message for the scheduler side.
+
+        A poll between steps asks for the message only if a load has ended, so the message may hold several results.
+        """
         news = LedgerWorkerMetadata.of(
             reports=results.reports,
             copied=results.copied,
@@ -409,7 +419,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     # -- end ---------------------------------------------------------------
 
     def shutdown(self) -> None:
-        """End threads and clients, bounded; safe on a half-built object and when called twice."""
+        """End threads and clients, within a time limit. Safe on a half-built object, and when called twice."""
         if sides := getattr(self, "_sides", None):
             sides.close()
 

@@ -8,7 +8,7 @@ the margin is lost. So the margin is as wide as the largest recent load.
 import math
 
 LEAST_SHARE, MOST_SHARE = 0.1, 0.5
-"""Of the local prefix cache."""
+"""The limits of the margin, as shares of the local prefix cache."""
 TURNOVERS = 16
 """A load's size fades by a factor of e while vLLM allocates so many times its cache."""
 

@@ -1,6 +1,6 @@
-"""Starts and ends what a connector has in either process: settings, a store and keys.
+"""Starts and stops a connector, in the scheduler or in a rank: it reads the settings, finds the store, and makes the keys.
 
-`scheduler/build.py` and `worker/build.py` build the two sides from them. The ranks start first. The scheduler then asks them
+`scheduler/build.py` and `worker/build.py` then build the side. The ranks start first. The scheduler asks them
 what they have found, and decides for the whole engine: which namespace it has, or that it serves without the store.
 """
 
@@ -85,7 +85,7 @@ def _rank_id(vllm_config: "VllmConfig") -> tuple[str, int]:
 
 
 def call_rank(worker: Any, number: int, method: str, *arguments: object) -> tuple[object, UnsupportedError | None]:
-    """Runs in a rank, and returns the method's result and the rank's obstacle.
+    """Call a method of a rank's `Sides` for the scheduler. This runs in the rank, and returns the result and the rank's obstacle.
 
     vLLM's handshake cannot do this job: it comes too late, goes only one way, and MultiConnector swallows it.
     """
@@ -97,7 +97,10 @@ def call_rank(worker: Any, number: int, method: str, *arguments: object) -> tupl
 
 
 class Sides:
-    """What one connector holds: either `scheduler` or `rank`, or neither if there is an `obstacle`.
+    """Builds and owns the one side that a connector has in this process: `scheduler` or `rank`.
+
+    If kvledger cannot store the model's KV, both are None, `obstacle` says why, and the engine serves without the
+    store.
 
     Raises:
         ConfigError: a setting that cannot work, or a set-up that would give wrong output.
@@ -137,7 +140,7 @@ class Sides:
 
     @contextmanager
     def _starting(self) -> Iterator[None]:
-        """An obstacle takes the engine off the store. Any other error ends the connector."""
+        """Guard a step of the start. After an obstacle, the engine serves without the store. Any other error ends the connector."""
         try:
             try:
                 yield
@@ -165,7 +168,10 @@ class Sides:
         self.exporter = Exporter(self._vllm_config, settings)
 
     def _start(self) -> None:
-        """Most obstacles show before the store is needed, so such an engine starts no local store."""
+        """Plan what to store, find the store, and build the side.
+
+        Most obstacles show before the store is needed, so an engine with an obstacle usually starts no local store.
+        """
         vllm_config, given = self._vllm_config, self.settings
         check_store_is_here(vllm_config.kv_transfer_config.kv_connector_extra_config, given)
         if self._moves_nothing:
@@ -189,7 +195,10 @@ class Sides:
             self.rank = self._make_rank()
 
     def _find_facts(self) -> dict[str, Any]:
-        """A scheduler without vLLM's engine cannot ask its ranks. It then reads its own configuration, as a rank does."""
+        """The facts that make the namespace. The scheduler takes them from its ranks.
+
+        A scheduler without vLLM's engine cannot ask its ranks. It then reads its own configuration, as a rank does.
+        """
         by_rank = self._ask_ranks("report")
         if self._moves_nothing:
             return {}
@@ -227,7 +236,7 @@ class Sides:
         return self._facts
 
     def adopt(self, facts: dict[str, Any]) -> RankHandshake:
-        """In a rank: use the facts of the whole engine. A rank's threads and checksums have its keys, so it starts anew."""
+        """In a rank: use the facts of the whole engine. If they differ, rebuild the side, whose threads have the old keys."""
         if self.rank is not None and self._facts and facts and fingerprint(facts) != fingerprint(self._facts):
             self._facts = facts
             self.rank.close()
@@ -249,7 +258,10 @@ class Sides:
         return RankHandshake(self.joined, self.keys.agreement, self.replicas)
 
     def check_ranks(self, ranks: Sequence[RankHandshake]) -> None:
-        """In the scheduler. Wrong settings come first, because they also give another namespace."""
+        """In the scheduler: raise if a rank has other secrets, another store, another namespace or other replicas.
+
+        Wrong settings are reported first, because they also give another namespace.
+        """
         for rank in ranks:
             rank.check_secrets(self.keys.agreement)
         check_one_store(self.joined, [rank.joined for rank in ranks])
@@ -297,7 +309,10 @@ class Sides:
         )
 
     def _size_store(self, given: Settings) -> None:
-        """Only the scheduler does this. It starts last, so the ranks have taken their memory, and the cache has its size."""
+        """Grow a local store of automatic size to fit this engine.
+
+        Only the scheduler does this. It starts last, so the ranks have taken their memory, and the cache has its size.
+        """
         if self.attachment is None or not given.has_auto_size:
             return
         self.attachment.grow_towards(wanted_bytes(self._plan), given)
@@ -346,7 +361,7 @@ class Sides:
 
     @property
     def replicas(self) -> tuple[int, ...]:
-        """For each stored cache group, how many ranks count as copies."""
+        """For each stored cache group, how many ranks hold identical KV."""
         return tuple(group.replicas for group in self._plan.groups)
 
     def end_start(self, manager: "KVCacheManager") -> None:
@@ -413,7 +428,7 @@ class Sides:
 
 
 def _say_state(side: SchedulerSide) -> None:
-    """The last line of a start."""
+    """Log the last line of the start, which says whether the cache works."""
     if problems := side.cache_problems():
         logger.warning("kvledger: the cache is %s. The store %s", state.describe(problems), side.store_size_text)
     else:
@@ -428,7 +443,7 @@ def _server_id(vllm_config: "VllmConfig") -> str:
 
 
 def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
-    """Add what the store says of its disk. An engine without its own `disk_dir` inherits the local store's folder."""
+    """Complete the settings with the store's disks. An engine without its own `disk_dir` inherits the local store's disk tier."""
     if attachment is None:
         return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
     info = attachment.info

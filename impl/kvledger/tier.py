@@ -1,4 +1,8 @@
-"""The interface of a tier. A tier takes keys and host memory. It knows no job, checksum, thread or metric. Model: `DiskTier`."""
+"""The interface of a tier: a place below the store's memory that holds objects, such as the disk tier or an old store.
+
+A tier deals only in keys and host memory. It knows no job, checksum, thread or metric; `tiers/watched.py` and the ranks
+add those. Model: `DiskTier`.
+"""
 
 # ruff: noqa: ARG002, B027 - the defaults do nothing
 import abc
@@ -12,7 +16,7 @@ Answer = int | OSError
 
 
 class Stored(NamedTuple):
-    """An object: the first `size` bytes of the row, which is valid only during the call. An object may be empty."""
+    """An object to write: the first `size` bytes of `row`, which is valid only during the call. An object may be empty."""
 
     key: str
     row: memoryview
@@ -20,12 +24,16 @@ class Stored(NamedTuple):
 
 
 class Entry(NamedTuple):
+    """One object in the listing of a tier, with its size in bytes and the time of its last use."""
+
     key: str
     size: int
     used_at: float = 0.0
 
 
 class Figures(NamedTuple):
+    """How full a tier is and how much was written to it, for metrics and commands."""
+
     used_bytes: int
     limit_bytes: int
     written_bytes: int
@@ -34,7 +42,10 @@ class Figures(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """Host memory for objects of up to `size` bytes. The rows are `pitch` bytes apart, and a read may write a whole row."""
+    """Host memory that a read fills, with one row for each object of up to `size` bytes.
+
+    The rows are `pitch` bytes apart, and a read may write a whole row.
+    """
 
     memory: memoryview
     pitch: int
@@ -52,7 +63,11 @@ class Rows(NamedTuple):
 
 
 class Tier(abc.ABC):
-    """Thread-safe. Each method may hang, and may raise OSError. After a ConnectionError the tier is away until `open` works."""
+    """The base class of all tiers. A subclass must be able to find, read and remove objects by key; the rest is optional.
+
+    A tier must be thread-safe. Each method may hang, and may raise OSError. After a ConnectionError, the tier is
+    unavailable until `open` succeeds.
+    """
 
     name: str
     """Unique among the tiers. The kinds of the tier's faults begin with it."""
@@ -60,7 +75,7 @@ class Tier(abc.ABC):
     place: str
     """The setting that names the tier, and its value. Messages show both."""
     is_disk = True
-    """False for another store's memory. Its hits count as hits from memory, and one silent call means that it is away."""
+    """False for another store's memory. Its hits count as hits from memory, and one silent call makes it unavailable."""
     is_writable = True
     """A tier that is not writable needs neither `write_new` nor `clear`."""
 
@@ -76,18 +91,24 @@ class Tier(abc.ABC):
         """Remove a wrong object. An absent object is no error."""
 
     def open(self) -> list[str]:
-        """Returns warnings for the operator. A StoreError ends the tier's use. After another error, other calls still come."""
+        """Prepare the tier for use, and return warnings for the operator.
+
+        After a StoreError, the tier is never used again. After any other error, its other methods are still called.
+        """
         return []
 
     def close(self, timeout_s: float) -> None:
         """End all use."""
 
     def is_far(self) -> bool:
-        """Whether each key of a question costs a round trip."""
+        """Whether asking for a key costs a round trip, as on a network file system."""
         return False
 
     def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:
-        """Returns the objects that were new. Each appears whole or not at all; if `durable`, also after a power cut."""
+        """Write the objects that the tier lacks, and return those.
+
+        Each object appears whole or not at all. If `durable`, that also holds after a power cut.
+        """
         raise NotImplementedError
 
     def entries(self) -> Iterable[Entry]:
@@ -105,18 +126,21 @@ class Tier(abc.ABC):
         return None
 
     def tidy(self) -> None:
-        """The ranks call this after each round of their upkeep."""
+        """Do periodic housekeeping. The ranks call this after each round of their background work on the tier."""
 
     def clear(self, prefix: str) -> int:
         """Remove the objects whose keys begin with `prefix`, and return their number."""
         raise NotImplementedError
 
     def clearing(self) -> AbstractContextManager[bool]:
-        """Around a clear: whether no process is within `copying`. Otherwise the command says that it is not final."""
+        """A context for `clear`. It yields True if it keeps all processes out of `copying`.
+
+        Otherwise a copy may bring a removed object back, and `kvledger clear` says so.
+        """
         return nullcontext(False)
 
     def copying(self) -> AbstractContextManager[bool]:
-        """Around a copy between the store's memory and this tier: whether the copy may begin."""
+        """A context for a copy between the store's memory and this tier. It yields False if the copy must not begin now."""
         return nullcontext(True)
 
     def last_clear(self) -> bytes:

@@ -1,4 +1,4 @@
-"""Who may use the folder's files: whoever may write `disk_dir`, and nobody else."""
+"""Decides who may use the disk tier's files: whoever may write `disk_dir`, and nobody else."""
 
 import contextlib
 import os
@@ -17,7 +17,7 @@ _WRITE = 0o2
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """An id of -1 leaves the creator's."""
+    """The mode, owner and ACL that the disk tier's new files and folders get. An id of -1 leaves the creator's."""
 
     folder_mode: int = 0o700
     group: int = -1

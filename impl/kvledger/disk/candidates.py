@@ -1,6 +1,6 @@
-"""Chooses the files that a full folder deletes, in the order of `ageing.py`.
+"""Chooses the files that a full disk tier deletes, in the order of `ageing.py`.
 
-Keys are spread evenly, so a few subfolders are a sample of the whole folder. The older half of each sample stays here for later
+Keys are spread evenly, so a few subfolders are a sample of the whole tier. The older half of each sample stays here for later
 writes, as in Redis. A candidate may go only if it is as old as the oldest tenth of the latest sample. So all subfolders lose files
 of one age, and a prompt gets no holes.
 """
@@ -53,7 +53,7 @@ class Candidates:
         self._lock = threading.Lock()
         self._history = WriteHistory()
         self._unseen_writes = 0
-        """The bytes that the folder had when the history began, until the history covers them."""
+        """The bytes that the tier had when the history began, until the history covers them."""
         self._plain: list[Candidate] = []  # a heap
         self._superseded: list[Candidate] = []  # a heap
         self._known: set[Candidate] = set()

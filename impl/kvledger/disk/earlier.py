@@ -1,7 +1,7 @@
 """The file `earlier`, which tells the tenantless files of earlier releases from the default tenant's own files.
 
 Up to 0.8.0 all tenants wrote tenantless keys, and the default tenant still does. So before the default tenant writes its first
-file into a folder, it lists the tenantless files that are there. Other tenants read only these. In a folder without the list,
+file into a disk tier, it lists the tenantless files that are there. Other tenants read only these. In a tier without the list,
 all tenantless files are of earlier releases.
 """
 
@@ -18,7 +18,7 @@ from kvledger.disk.layout import EARLIER
 
 
 class Digests:
-    """A set of file names. Each name takes 8 bytes, because a folder may have millions of files."""
+    """A set of file names. Each name takes 8 bytes, because a disk tier may have millions of files."""
 
     def __init__(self, in_order: "array[int]") -> None:
         self._numbers = in_order
@@ -56,7 +56,7 @@ class Digests:
 
 
 def read(top: str) -> Digests | None:
-    """None if the folder has no list. Raises OSError."""
+    """None if the disk tier has no list. Raises OSError."""
     try:
         return Digests.from_bytes(Path(top, EARLIER).read_bytes())
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""Format 1 of the folder: where the file of a key lies.
+"""Format 1 of the disk tier: where the file of a key lies.
 
     kvledger-files-1/
         00/ … ff/     the objects; the CRC-32 of the key chooses the subfolder

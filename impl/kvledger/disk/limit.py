@@ -1,6 +1,6 @@
-"""Keeps the folder within one limit for all its writers, without an index and without a scan at the start.
+"""Keeps the disk tier within one limit for all its writers, without an index and without a scan at the start.
 
-A writer counts its files in `usage.py` first. If the folder is full, the writer deletes some of its candidates (`candidates.py`).
+A writer counts its files in `usage.py` first. If the tier is full, the writer deletes some of its candidates (`candidates.py`).
 It gets them from *looks* at the next few subfolders. Each look corrects the counters of its subfolders. So counters that are wrong
 after a kill, or after somebody has deleted files, become right again.
 
@@ -31,13 +31,13 @@ from kvledger.tier import Figures
 __all__ = ["OWN_BYTES", "PAGE", "Limit", "cost"]
 
 SAMPLE_FILES = 1024
-"""One look covers subfolders until they have so many files. A smaller folder is seen whole, so its order is exact."""
+"""One look covers subfolders until they have so many files. A smaller tier is seen whole, so its order is exact."""
 SPARE_FILES, SPARE_SHARE = 256, 1 / 128
 """An eviction also makes room for so many further files, but for at most this share of all files. That saves round trips."""
 FULL_FROM = 15 / 16
 """Below this share of the limit, a superseded state stays at any age."""
 MOST_ROUNDS = SUBFOLDERS // 8
-"""For one write. A folder that is far above its limit comes down a little with each write, so no writer waits for long."""
+"""For one write. A tier that is far above its limit comes down a little with each write, so no writer waits for long."""
 QUOTA_SHARE, QUOTA_S = 0.9, 600.0
 """After the file system has refused a write, the limit is this share of the usage, for so long."""
 WRITERS = 8
@@ -53,7 +53,10 @@ class _Look(NamedTuple):
 
 
 class Limit:
-    """Thread-safe. `size` holds if the folder has no limit. Each method may raise OSError."""
+    """Makes room for new files by evicting old ones, so that the disk tier stays within its limit.
+
+    `size` holds if the tier has no limit yet. This class is thread-safe, and each method may raise OSError.
+    """
 
     def __init__(self, top: str, access: Access, size: int | None, distance: Distance) -> None:
         self._top = top
@@ -129,7 +132,7 @@ class Limit:
             rounds += 1
 
     def evict_superseded(self) -> None:
-        """A full folder loses the superseded candidates whose turn has come. Other writers' samples would find them late."""
+        """A full tier loses the superseded candidates whose turn has come. Other writers' samples would find them late."""
         space = Space.of(self._top)
         with self._usage() as usage:
             excess = usage.used - FULL_FROM * min(self._limit(usage, space), usage.used + space.room)
@@ -139,7 +142,7 @@ class Limit:
             self.release(_places(self._delete(due)))
 
     def lower(self) -> bool:
-        """The file system has refused a write, so the folder stays below its present size. False if it has no files."""
+        """The file system has refused a write, so the tier stays below its present size. False if it has no files."""
         with self._usage() as usage:
             if not any(usage.files):
                 return False

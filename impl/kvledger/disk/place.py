@@ -27,7 +27,7 @@ def folder_path(text: str) -> Path:
 
 
 def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:
-    """One line for each thing that makes this a bad place for the folder."""
+    """One line for each thing that makes this a bad place for the disk tier."""
     kind = _file_system(path.resolve(), mounts)
     if kind in IN_MEMORY:
         return [

@@ -32,10 +32,10 @@ class Space(NamedTuple):
         )
 
     def default_limit(self, used_bytes: int = 0) -> int:
-        """Without `disk_size`. The folder's own files count as room, or the limit would shrink while the folder fills."""
+        """Without `disk_size`. The tier's own files count as room, or the limit would shrink while the tier fills."""
         return int(min(MOST_BY_DEFAULT, (self.free_bytes + used_bytes) / 2))
 
     @property
     def room(self) -> float:
-        """The bytes that a folder may still take. Negative if too little is left free."""
+        """The bytes that the disk tier may still take. Negative if too little is left free."""
         return self.free_bytes - self.left_free_bytes

@@ -1,6 +1,6 @@
-"""A folder as a named tenant sees it: without the files that the default tenant has written (`earlier.py`).
+"""The disk tier as a named tenant sees it: without the files that the default tenant has written (`earlier.py`).
 
-Files of other named tenants need no care, because no key of this tenant leads to them. All tenants share the folder's limit.
+Files of other named tenants need no care, because no key of this tenant leads to them. All tenants share the tier's limit.
 """
 
 import errno
@@ -21,7 +21,11 @@ def as_seen_by(tenant_id: str, folder: DiskTier) -> DiskTier:
 
 
 class TenantDiskTier(DiskTier):
-    """A read looks at the list after the file, because the default tenant writes the list before its first file."""
+    """A disk tier that hides the default tenant's files.
+
+    A read looks at the list of `earlier.py` after the file, because the default tenant writes the list before its first
+    file.
+    """
 
     def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:
         super().__init__(root, size, default_size=default_size)

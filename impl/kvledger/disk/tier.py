@@ -1,4 +1,4 @@
-"""Reads, writes and removes the files of a folder. `layout.py` says where they lie, and `candidates.py` which files go first.
+"""Reads, writes and removes the disk tier's files. `layout.py` says where they lie, and `candidates.py` which go first.
 
 A file has exactly the bytes of its object, so the object's own checksum covers the file. The time of a file's last change is
 its last use.
@@ -42,9 +42,10 @@ class _RefusedError(OSError):
 
 
 class DiskTier(Tier):
-    """Thread-safe. Each method may raise OSError, and may hang as long as the disk does.
+    """The disk tier: a directory with one file for each object, which any number of engines and hosts can share.
 
-    `size` is the setting `disk_size`, and replaces the folder's limit. `default_size` holds only if the folder has no limit.
+    `size` is the setting `disk_size`, and replaces the tier's limit. `default_size` holds only if the tier has no limit
+    yet. This class is thread-safe. Each method may raise OSError, and may hang as long as the disk does.
     """
 
     name = "disk"
@@ -70,7 +71,7 @@ class DiskTier(Tier):
         return Limit(self._top, self._access, self.given_size or self.default_size, self.distance)
 
     def open(self) -> list[str]:
-        """Make the folder if need be, and set its limit. This looks at no object's file."""
+        """Create the directory if need be, and set the tier's limit. This looks at no object's file."""
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._volume = self._volume or self._identity()
         self.is_writable = not self.is_read_only()
@@ -82,7 +83,7 @@ class DiskTier(Tier):
         return place.warnings(self.root)
 
     def is_read_only(self) -> bool:
-        """Whether engines have used the folder, and this process may read it but not write it."""
+        """Whether engines have used this disk tier, and this process may read it but not write it."""
         return self._may(os.R_OK) and not self._may(os.W_OK)
 
     def _may(self, mode: int) -> bool:
@@ -112,7 +113,7 @@ class DiskTier(Tier):
         return self._limit.figures()
 
     def usage(self) -> tuple[int, int]:
-        """The bytes that the folder takes, and its limit."""
+        """The bytes that the tier takes, and its limit."""
         return self.figures()[:2]
 
     def path(self, key: str) -> str:
@@ -183,7 +184,7 @@ class DiskTier(Tier):
             os.close(file)
 
     def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
-        """One call reads the leading files (`read_loop.py`). A distant folder gains more from many calls in flight."""
+        """One call reads the leading files (`read_loop.py`). A distant file system gains more from many calls in flight."""
 
         def read_one(number: int) -> Answer:
             try:
@@ -379,7 +380,7 @@ class DiskTier(Tier):
 
     @contextmanager
     def clearing(self) -> Iterator[bool]:
-        """Nobody copies between memory and folder meanwhile, so no copy brings a removed object back. Raises TimeoutError.
+        """Nobody copies between memory and disk meanwhile, so no copy brings a removed object back. Raises TimeoutError.
 
         The first lock keeps new copies from starting. Without it, a busy fleet would never let go of the second lock.
         """
@@ -406,9 +407,9 @@ class DiskTier(Tier):
 
     @contextmanager
     def copying(self) -> Iterator[bool]:
-        """Whether the caller may copy objects between memory and folder. A copy must read and write within this block."""
+        """Whether the caller may copy objects between memory and disk. A copy must read and write within this block."""
         if not self.is_writable and not os.path.exists(f"{self._top}/copy.lock"):
-            yield True  # the folder was shipped without its lock files, and no writer has used it since
+            yield True  # the tier was shipped without its lock files, and no writer has used it since
             return
         with contextlib.ExitStack() as held:
             allowed = False

@@ -1,4 +1,4 @@
-"""The file `usage`: the limit and the counters that all writers of a folder share. `docs/internals/formats.md` describes it."""
+"""The file `usage`: the limit and the counters that all writers of a disk tier share. `docs/internals/formats.md` describes it."""
 
 import os
 import struct
@@ -9,7 +9,7 @@ from kvledger.disk.layout import SUBFOLDERS
 
 PAGE = 4096
 OWN_BYTES = (SUBFOLDERS + 8) * PAGE
-"""What the empty subfolders and the folder's own files take."""
+"""What the empty subfolders and the tier's own files take."""
 NAME_BYTES = 256
 """What a file takes in its subfolder."""
 _RECORD = struct.Struct(f"<{5 + 2 * SUBFOLDERS}q")

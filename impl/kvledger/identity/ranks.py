@@ -1,4 +1,4 @@
-"""What the scheduler's process asks its ranks about their weights. `rank_weights.py` answers in the ranks."""
+"""Reads the weights of an engine's ranks from the scheduler's process. `rank_weights.py` is the part that runs in the ranks."""
 
 import logging
 import secrets
@@ -20,7 +20,7 @@ TIMEOUT_S = 300.0
 
 
 class Content(NamedTuple):
-    """The digests of `Reading`, over all ranks in their order."""
+    """The digests of the model on all ranks. Each field joins that field of every rank's `Reading`, in the order of the ranks."""
 
     parameters: str
     others: str
@@ -38,7 +38,11 @@ class Content(NamedTuple):
 
 
 def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, object]:
-    """Runs in a rank. After a call that has failed on one rank, vLLM may take another rank's old answer for the next answer."""
+    """Answer one question of `Ranks`. This runs in a rank.
+
+    The `ticket` ties the answer to its question: after a call that has failed on one rank, vLLM may take another rank's
+    old answer for the next answer.
+    """
     questions: dict[str, Callable[[], object]] = {
         "weights": lambda: read_weights(worker),
         "others": lambda: read_weights(worker, with_parameters=False),
@@ -49,7 +53,10 @@ def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, 
 
 
 class Ranks:
-    """No method raises: `obstacle` says why a reading is None or incomplete."""
+    """Asks the ranks for digests of their weights and adapters, so that the scheduler side can tell when they change.
+
+    No method raises. If a reading fails or is incomplete, `obstacle` holds the reason.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self.at_start: Content | None = None
@@ -90,7 +97,11 @@ class Ranks:
         return self._engine.is_paused()
 
     def called(self, name: str, arguments: tuple[Any, ...], *, worked: bool) -> None:
-        """vLLM's executor does not note a sleep that has failed on one rank, or that a program has sent to the ranks itself."""
+        """Note whether this call to the ranks has put the weights to sleep, or has woken them.
+
+        vLLM's executor does not note a sleep that has failed on one rank, or that a program has sent to the ranks
+        itself.
+        """
         wakes = wakes_weights(name, arguments)
         if wakes is False or (wakes and worked):
             self._are_asleep = not wakes

@@ -33,7 +33,7 @@ MOST_FILES = 253
 
 
 class Put(msgspec.Struct):
-    """Objects at `offsets` of the rank's staging memory. `owners` is the rank's preference, if it has one."""
+    """A rank's request to store the objects at `offsets` of its staging memory. `owners` are its preferred storage nodes."""
 
     keys: list[str]
     offsets: list[int]
@@ -43,21 +43,24 @@ class Put(msgspec.Struct):
 
 
 class MemoryServer:
-    """One thread for each rank. The daemon's main thread calls the methods."""
+    """Serves shared memory to the ranks of this host, with one thread for each rank.
+
+    Only the daemon's main thread may call the methods.
+    """
 
     def __init__(self) -> None:
         self._guests: dict[threading.Thread, socket.socket] = {}
         self._turn = itertools.count()
 
     def serve(self, connection: socket.socket, owners: Sequence[Owner]) -> None:
-        """Take over a connection of this user."""
+        """Serve a rank on this connection. The caller must have checked that the peer is the daemon's own user."""
         self._guests = {thread: guest for thread, guest in self._guests.items() if thread.is_alive()}
         thread = threading.Thread(target=self._talk, args=(connection, owners), name="memory", daemon=True)
         self._guests[thread] = connection
         thread.start()
 
     def end_connections(self) -> None:
-        """Each rank then drops its mappings, and asks again. Returns when no put runs any more."""
+        """Make each rank drop its mappings and connect again. Waits for the running puts, up to `PUTS_END_TIMEOUT_S` each."""
         for connection in self._guests.values():
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RD)

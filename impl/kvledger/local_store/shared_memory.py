@@ -1,4 +1,6 @@
-"""A rank's side of shared memory with the store of its host. `memory_server.py` has the messages.
+"""Lets a rank reach the store of its own host through shared memory, which is much faster than TCP.
+
+`memory_server.py` is the daemon's side, and describes the messages.
 
 A read asks the master where an object lies, and copies the object out of a read-only mapping. The master may give that memory
 to another object meanwhile. So the caller must verify a checksum of its own copy, and use the store client if that fails.
@@ -36,12 +38,15 @@ RETRY_S, LONGEST_RETRY_S = 0.2, 30.0
 
 @dataclass(frozen=True, slots=True)
 class _View:
-    """The store's memory, as long as `connection` lasts. `spans` are the daemon's, sorted."""
+    """This process's mappings of the store's memory. They are valid as long as `connection` lasts.
+
+    `spans` are the daemon's address ranges in sorted order, each with its mapping here.
+    """
 
     connection: socket.socket
     spans: list[tuple[Span, Mapping]]
     endpoints: frozenset[str] = frozenset()
-    """How the master names the daemon's memory owners. The daemon of an earlier release does not say."""
+    """How the master names the daemon's storage nodes. The daemon of an earlier release does not say."""
     _stretches: list[tuple[int, int, int]] = field(default_factory=list, init=False)
     """The mapped part of each span: its beginning and end in the daemon, and its distance to this process's addresses."""
 
@@ -63,7 +68,7 @@ class _View:
 
 @dataclass(frozen=True, slots=True)
 class Located:
-    """The address and size of objects in this process. `view` keeps their memory mapped."""
+    """The result of `SharedMemory.locate`: each object's address in this process, and its size. `view` keeps them mapped."""
 
     view: _View
     objects: dict[str, tuple[int, int]]
@@ -79,7 +84,12 @@ class Located:
 
 
 class SharedMemory:
-    """Thread-safe. `connect` gives a connection to the daemon, or None if none runs."""
+    """A rank's connection to the daemon of its host. It finds objects in the store's memory, and has the daemon put new ones.
+
+    If shared memory cannot serve a call, the method returns None, and the caller uses the store client. A thread
+    reconnects after the daemon restarts. `connect` gives a connection to the daemon, or None if none runs. This class
+    is thread-safe.
+    """
 
     def __init__(self, client: StoreClient, connect: Callable[[], socket.socket | None], name: str) -> None:
         self._client = client
@@ -133,7 +143,7 @@ class SharedMemory:
         return Located(view, objects) if objects else None
 
     def owners(self) -> frozenset[str]:
-        """The memory owners whose memory this process sees now."""
+        """The storage nodes whose memory this process sees now."""
         return view.endpoints if (view := self._view) is not None else frozenset()
 
     def put(
@@ -161,7 +171,11 @@ class SharedMemory:
     # -- the connection ------------------------------------------------------
 
     def _follow(self) -> None:
-        """A mapping keeps the memory of an ended store alive, so this thread drops the mapping at once."""
+        """Stay connected to the daemon until `close`.
+
+        A mapping keeps the memory of an ended store alive, so this thread drops the mappings as soon as the connection
+        ends.
+        """
         pause_s = RETRY_S
         while not self._closed.is_set():
             try:

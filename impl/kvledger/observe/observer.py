@@ -1,4 +1,4 @@
-"""The one observer of the scheduler side: feeds the recording, KV events and metrics. It decides nothing."""
+"""Turns the scheduler side's decisions into metrics, KV events and the event trace."""
 
 import functools
 import math
@@ -24,7 +24,7 @@ P = ParamSpec("P")
 
 
 def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[Concatenate[Observer, P], None]":
-    """An error of the observer costs figures, events or a recording, and must not end the engine."""
+    """Make an exception in this method a recoverable error. It may cost metrics or events, but must not end the engine."""
 
     @functools.wraps(method)
     def call(self: "Observer", /, *arguments: P.args, **named: P.kwargs) -> None:
@@ -39,7 +39,11 @@ def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[
 
 
 class Observer:
-    """Has one method per action of the model. `names` gives the names of a request's blocks."""
+    """Is told of each action of the scheduler side, and passes it on to the metrics, the KV events and the event trace.
+
+    So the parts that decide need not know which of these are enabled. The observer itself decides nothing. Most methods
+    are named after an action of the model. `names` gives the names of a request's blocks.
+    """
 
     def __init__(
         self,
@@ -88,7 +92,7 @@ class Observer:
 
     @_contained
     def end_generation(self, request_id: str, why: str) -> None:
-        """Call this while the ledger still has the generation."""
+        """A generation ends. Call this while the ledger still has it."""
         self._record("EndGeneration", req=request_id, gen=self._ledger.generation(request_id), why=why)
 
     @_contained
@@ -102,7 +106,7 @@ class Observer:
             self._savings.accept(request_id, tokens, self.known_on_disk(on_disk))
 
     def known_on_disk(self, on_disk: int | None) -> int | None:
-        """None if the store has Mooncake's SSD tier, and the lookups do not ask which blocks lie there."""
+        """`on_disk`, or None if it is unreliable: the store has Mooncake's SSD tier, and the lookups do not ask what lies there."""
         unasked = self.store is not None and self.store.uses_disks and not self._asks_for_disks
         return None if unasked else on_disk
 
@@ -167,7 +171,7 @@ class Observer:
 
     @_contained
     def apply_abandoned(self, word: Abandoned) -> None:
-        """Call this for the first word about a job."""
+        """A load is abandoned. Call this only for the first message about its job."""
         self._record("ApplyAbandoned", job=word.job_id, rank=word.ranks[0])
 
     @_contained

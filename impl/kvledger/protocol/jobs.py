@@ -1,11 +1,11 @@
-"""Jobs and their reports: the only values that travel between the scheduler side and the ranks.
+"""The messages between the scheduler side and the ranks: jobs, the plan of a step, and the ranks' reports.
 
-What may live here: immutable values and the table of a job's life on a rank. Model: the records `Job`, `Copied` and
-`Report`; `RANK_LIFE` is the rank half of the actions `RankAccept` … `TakeReports`.
-Invariant: a job is self-contained. A rank needs nothing but the job to run it, and keeps nothing by request.
+A job is self-contained. A rank needs nothing but the job to run it, and keeps nothing by request. The code and the
+model call a save a *store*. Model: the records `Job`, `Copied` and `Report`; `RANK_LIFE` is the rank's half of the
+actions from `RankAccept` to `TakeReports`.
 
-A step may make thousands of these values. A `Struct` is built and pickled in C, unlike a frozen dataclass. The values cannot
-be part of a reference cycle, so `gc=False` hides them from the garbage collector.
+A step may make thousands of these values. A `Struct` is built and pickled in C, unlike a frozen dataclass. The values
+cannot be part of a reference cycle, so `gc=False` hides them from the garbage collector.
 """
 
 import enum
@@ -36,15 +36,15 @@ class Result(enum.IntEnum):
     FAILED = 2  # final failure; nothing moves any more
     DROPPED = 3  # never started on this rank
     INDETERMINATE = 4  # the call gave up; bytes may have moved later
-    UNAVAILABLE = 5  # the store did not answer, or is left alone because of that: says nothing about the blocks
+    UNAVAILABLE = 5  # the store did not answer, or is skipped for that reason; this says nothing about the blocks
 
 
 class Life(enum.Enum):
-    """Where a job stands on one rank."""
+    """The state of a job on one rank."""
 
     QUEUED = "queued"
     RUNNING = "running"
-    COPIED = "copied"  # a staged store whose blocks lie in slots: what moves from now on is not theirs
+    COPIED = "copied"  # a staged save whose blocks are in staging memory, and that no longer reads them
     QUARANTINED = "quarantined"
     REPORTED = "reported"
 
@@ -64,7 +64,7 @@ RANK_LIFE: dict[tuple[Life, str], Life] = {
 
 
 class Job(Struct, frozen=True, gc=False):
-    """One transfer that every rank performs on its shard of the same blocks.
+    """One save or load, which every rank performs on its shard of the same blocks.
 
     `block_ids[i]` holds (store) or receives (load) the KV that is called `hashes[i]` (`keys.py`). Both are copies: nothing
     that the scheduler side changes later is visible to a queued job.
@@ -88,9 +88,9 @@ class Job(Struct, frozen=True, gc=False):
     keep: bool = False
     """Stores: the store is asked to evict other objects first. This and the next two fields are hints: no rule depends on them."""
     home: bytes = b""
-    """Stores: jobs with equal values should go to the same memory owner, on every rank. Empty: any owner."""
+    """Stores: jobs with equal values should go to the same storage node, on every rank. Empty: any node."""
     beside: bytes = b""
-    """Stores: the name of an earlier block of this conversation. If the store has that block, its owner is better than `home`."""
+    """Stores: the name of an earlier block of this conversation. If the store has that block, its node is better than `home`."""
     forms: tuple[tuple[int, int], ...] = ()
     """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
     sync: bool = False
@@ -124,9 +124,9 @@ class Job(Struct, frozen=True, gc=False):
 
 
 class Copied(Struct, frozen=True, gc=False):
-    """What a rank says of a staged store job once it reads its blocks no more. A report says so, too.
+    """A rank's message that a staged save no longer reads its blocks, so their pins can go. A `Report` implies the same.
 
-    `ranks` are all that say it with the same step (see `Report`).
+    `ranks` are all ranks that send it in the same step.
     """
 
     job_id: int
@@ -134,18 +134,20 @@ class Copied(Struct, frozen=True, gc=False):
 
 
 class Abandoned(Struct, frozen=True, gc=False):
-    """These ranks have told vLLM that a direct load has failed, but bytes may still move into its blocks. Reports follow."""
+    """A rank's message that it has told vLLM of a direct load's failure, although bytes may still move into the blocks.
+
+    The job's `Report` follows when nothing can move any more.
+    """
 
     job_id: int
     ranks: tuple[int, ...]
 
 
 class Report(Struct, frozen=True, gc=False):
-    """What a rank says about a job, exactly once.
+    """A rank's final result for a job. Each rank sends exactly one.
 
-    `bad` lists the positions in the job (0 … blocks - 1) that are not provably stored or loaded. `ranks` are all that say
-    the same with the same step: one value for dozens. They are listed and never counted, and one that is there twice has
-    reported twice.
+    `bad` lists the positions in the job, counted from 0, that are not known to be saved or loaded. Equal reports of one
+    step are merged, and `ranks` names their senders. A mere count could not show that one rank has reported twice.
     """
 
     job_id: int
@@ -155,7 +157,7 @@ class Report(Struct, frozen=True, gc=False):
 
 
 class Use(Struct, frozen=True, gc=False):
-    """A request has used these blocks in this order, or waits to load them. A hint for the tiers (`worker/transfer/keeper/`)."""
+    """A hint for the tiers (`worker/transfer/keeper/`): a request has used these blocks in this order, or waits to load them."""
 
     epoch: str
     names: tuple[bytes, ...]
@@ -167,7 +169,7 @@ class Use(Struct, frozen=True, gc=False):
 
 
 class Prefetches(Struct, frozen=True, gc=False):
-    """The hits that wait in vLLM's queue, and that shall lie in the store's memory. A hint: no rule depends on it."""
+    """A hint for the ranks: the hits that wait in vLLM's queue, and that shall be copied into the store's memory meanwhile."""
 
     order: tuple[int, ...]
     """The numbers of these hits, in the order of the queue. The prefetch of any other hit ends."""
@@ -175,7 +177,7 @@ class Prefetches(Struct, frozen=True, gc=False):
 
 
 class StepPlan(Struct, frozen=True, gc=False):
-    """The jobs emitted in one step, and what has become of earlier jobs."""
+    """The scheduler side's message to the ranks for one step: the new jobs, and the verdicts on earlier jobs."""
 
     namespace: str
     jobs: tuple[Job, ...] = ()

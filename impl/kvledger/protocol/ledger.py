@@ -1,12 +1,20 @@
-"""The scheduler side's ledger: generations, open jobs, pins. It alone decides when a block may be released.
+"""The scheduler side's half of the protocol: its account of jobs, pins and generations.
 
-What may live here: the scheduler-side actions of the model, under their names. No clock (`now` is an argument), no
-vLLM object (the adapter passes ids in and takes jobs and released blocks out).
-Spec: `BeginGeneration`, `EndGeneration`, `EmitLoad`, `EmitStore`, `ApplyCopied`, `ApplyAbandoned`, `ApplyReport`, `SiblingLoads`,
-`Reset`. Variables: `ledger` and `job` are `OpenJob` (settled ones are forgotten), `tracker` is `Tracker`,
-`hitFailed` has the failed hits, and `knownStored` is in `Selection`.
-Invariants: job ids only grow; a job is settled exactly when every rank has reported once; its pins are released when no
-rank reads its blocks any more, and only then; a result of an older generation changes no tracker.
+A copy takes time, and vLLM preempts requests and reuses their blocks and ids meanwhile. So the ledger alone decides
+when a block may be released. It keeps these rules:
+
+- Job ids only grow.
+- A job is *settled* when every rank has reported it exactly once.
+- A save's pins are released when no rank reads its blocks any more, and not before.
+- The result of a job from an earlier generation of a request does not change the current generation.
+
+This module has no clock and no vLLM object: callers pass in ids and the time, and get back jobs and released blocks.
+The code and the model call a save a *store*. A docstring that begins with a name like `EmitStore` implements that
+action of the TLA+ model: `BeginGeneration`, `EndGeneration`, `EmitLoad`, `EmitStore`, `ApplyCopied`, `ApplyAbandoned`,
+`ApplyReport`, `SiblingLoads` and `Reset`.
+
+The model's variables `ledger` and `job` are `OpenJob` here, and settled jobs are forgotten. `tracker` is `Tracker`,
+`hitFailed` is `Ledger._failed_hits`, and `knownStored` is in `Selection`.
 """
 
 from collections import Counter, OrderedDict
@@ -28,13 +36,14 @@ RETIRED_REMEMBERED = 4096
 _EMPTY = frozenset[int]()
 
 ReadBlocks = Callable[[int], tuple[Sequence[int], Sequence[bytes]] | None]
-"""Given a request's frontier: its block table and the names of its blocks. None if the blocks have no names."""
+"""Takes the index of a request's first new block, and returns its block table and block names. None if it may save nothing."""
 
 
 class OpenJob(Struct, gc=False):
-    """A job that some rank has not reported. `indices[i]` is the request's block index of position i.
+    """The ledger's entry for a job that some rank has yet to report.
 
-    The sets are frozen, so that all new jobs can share them.
+    `indices[i]` is the index, within the request, of the job's block at position i. `waiting` has the ranks that owe a
+    report. The sets are frozen, so that all new jobs can share them.
     """
 
     job: Job
@@ -42,7 +51,7 @@ class OpenJob(Struct, gc=False):
     indices: Sequence[int]
     waiting: frozenset[int]
     reading: frozenset[int]
-    """Ranks that may still read the blocks of a store."""
+    """Ranks that may still read the blocks of a save."""
     result: Result = Result.DONE
     bad: frozenset[int] = _EMPTY
     abandoned: frozenset[int] = _EMPTY
@@ -50,10 +59,10 @@ class OpenJob(Struct, gc=False):
 
 
 class Emission(Struct, frozen=True, gc=False):
-    """The ledger's answer to the blocks that one request offers in one step."""
+    """The result of `Ledger.offer`: the new save job, if there is one, and whether the request has more to save."""
 
     through: bool
-    """Nothing is left to store, unless a job fails later."""
+    """True if nothing is left to save, unless a job fails later."""
     changed: bool = False
     """The frontier or the retries have changed, as they do with every job."""
     job: Job | None = None
@@ -62,7 +71,10 @@ class Emission(Struct, frozen=True, gc=False):
 
 
 class Settled(Struct, frozen=True, gc=False):
-    """What became of a job: every rank has reported it, or the first rank has abandoned it."""
+    """The outcome of a job, once every rank has reported it or the first rank has abandoned it.
+
+    `bad` has the positions in the job whose blocks are not known to be saved or loaded.
+    """
 
     job: Job
     request_id: str
@@ -77,7 +89,7 @@ class Settled(Struct, frozen=True, gc=False):
 
 
 class Released(Struct, frozen=True, gc=False):
-    """Blocks (tail first) whose references a job holds no longer: to be released in the block pool."""
+    """Blocks that a job no longer holds, the last block first. The caller must free them in vLLM's block pool."""
 
     job_id: int
     block_ids: tuple[int, ...]
@@ -85,7 +97,7 @@ class Released(Struct, frozen=True, gc=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LedgerSnapshot:
-    """Figures for gauges, tests and conformance."""
+    """The ledger's counters at one moment, for metrics and tests."""
 
     pins: PinSnapshot
     open_jobs: int
@@ -114,7 +126,12 @@ def _check_result(report: Report, size: int) -> None:
 
 
 class Ledger(OldLedgerCalls):
-    """Who owns what among requests, jobs and pins. One thread only (vLLM's EngineCore loop)."""
+    """Makes each save and load job, pins the blocks of saves, and applies the ranks' reports.
+
+    Each admission of a request is a *generation*, whose progress is kept in a `Tracker`. A job belongs to a generation
+    and never to a request id, so a late report cannot harm a newer request (see `_settle`). Only vLLM's scheduler
+    thread may call the ledger.
+    """
 
     def __init__(
         self,
@@ -137,7 +154,7 @@ class Ledger(OldLedgerCalls):
             outage_pause_s=outage_pause_s,
             cache_blocks=cache_blocks,
         )
-        self._failed_hits: set[str] = set()  # the model's nohit: requests whose load failed; offered no hit again
+        self._failed_hits: set[str] = set()  # requests whose load has failed, and that get no further hit
         self._trackers: dict[str, Tracker] = {}
         self._open: dict[int, OpenJob] = {}
         self._released: list[Released] = []
@@ -161,7 +178,7 @@ class Ledger(OldLedgerCalls):
         return generation
 
     def end_generation(self, request_id: str) -> None:
-        """`EndGeneration`: the tracker goes; its jobs stay open and keep their pins until every rank reported."""
+        """`EndGeneration`: drop the tracker. Its jobs stay open, and keep their pins until the ranks are done with them."""
         self._trackers.pop(request_id, None)
 
     def end_request(self, request_id: str) -> None:
@@ -169,7 +186,7 @@ class Ledger(OldLedgerCalls):
         self._failed_hits.discard(request_id)
 
     def may_hit(self, request_id: str) -> bool:
-        """Whether the request may be offered a hit (the model's `~nohit`): not after one of its loads failed."""
+        """Whether the request may be offered a hit. False after one of its loads has failed (`hitFailed` in the model)."""
         return request_id not in self._failed_hits
 
     def generation(self, request_id: str) -> int | None:
@@ -178,7 +195,7 @@ class Ledger(OldLedgerCalls):
         return None if tracker is None else tracker.generation
 
     def progress(self, request_id: str) -> tuple[int, tuple[int, ...]]:
-        """Frontier and block indices to retry of the request's current generation (0 and none without one)."""
+        """The request's frontier, which is the index of its first block not yet offered, and the indices to retry."""
         tracker = self._trackers.get(request_id)
         return (0, ()) if tracker is None else (tracker.frontier, tuple(sorted(tracker.retry)))
 
@@ -222,7 +239,11 @@ class Ledger(OldLedgerCalls):
     def offer(
         self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float, keep: bool = False
     ) -> Emission:
-        """`EmitStore` if there is work. `storable` blocks of the request are complete, and it may store `limit` in all."""
+        """Offer a request's new blocks for saving, and run `EmitStore` if there is work.
+
+        The first `storable` blocks are complete after this step, and the request may save `limit` blocks in all. `read`
+        is called only if there is work.
+        """
         if not self.wants_store(request_id, storable, now):
             return Emission(self.is_through(request_id, limit))
         tracker = self._trackers[request_id]
@@ -254,7 +275,7 @@ class Ledger(OldLedgerCalls):
         return tracker is not None and tracker.may_store and not self._mute
 
     def is_through(self, request_id: str, limit: int) -> bool:
-        """Whether nothing is left to store of the request's first `limit` blocks, unless a job of it fails later."""
+        """Whether nothing is left to save of the request's first `limit` blocks, unless one of its jobs fails later."""
         tracker = self._trackers.get(request_id)
         if tracker is None or tracker.load is Load.TAINTED:
             return True
@@ -277,7 +298,7 @@ class Ledger(OldLedgerCalls):
         now: float,
         keep: bool = False,
     ) -> Job | None:
-        """`EmitStore`: pin and issue what is complete, within the budget; None if nothing is to be issued now.
+        """`EmitStore`: pin the complete blocks that need a save, within the budget, and return their job. None if there are none.
 
         `block_ids` is the request's block table, `hashes` has one name per complete block; both are only read here.
 
@@ -308,15 +329,22 @@ class Ledger(OldLedgerCalls):
     def emit_tail(
         self, request_id: str, block_ids: Sequence[int], hashes: Sequence[bytes], *, now: float
     ) -> Job | None:
-        """`EmitStore` of a generation of its own, which ends at once: the request goes on writing behind the bytes that these
-        names stand for, and what fails is not tried again. None if nothing is to be issued, or not all of it."""
+        """`EmitStore` for the end of a prefix, such as a partly filled block or a recurrent state.
+
+        The request may go on writing after the bytes that these names stand for, so a failed save is not retried. For
+        that, the job gets a generation of its own, which ends at once. Returns None if nothing needs a save, or if the
+        budget has no room for all these blocks.
+        """
         tracker = self._trackers.get(request_id)
         if tracker is None or not tracker.may_store or not self._pins.all_fit(len(block_ids)):
             return None
         return self._emit_alone(request_id, block_ids, hashes, now)
 
     def emit_write_back(self, block_ids: Sequence[int], hashes: Sequence[bytes], *, now: float) -> Job | None:
-        """`EmitStore` for cached blocks that no request has. The store may have evicted what it had of them."""
+        """`EmitStore` for cached blocks that belong to no request. They are saved even if they were known to be stored.
+
+        The store may have evicted them since.
+        """
         self.forget_known(hashes)
         return self._emit_alone("", block_ids, hashes, now)
 
@@ -335,7 +363,7 @@ class Ledger(OldLedgerCalls):
         hashes: Sequence[bytes],
         **fields: Any,
     ) -> Job:
-        """The next job. Its id is spent only when it is admitted, so that a refusal changes nothing."""
+        """Build the next job. Only `_admit` uses up its id, so an error before that changes nothing."""
         return Job(
             job_id=self._next_job,
             kind=kind,
@@ -356,7 +384,7 @@ class Ledger(OldLedgerCalls):
     # -- reports -----------------------------------------------------------
 
     def apply_copied(self, copied: Copied, now: float) -> None:
-        """`ApplyCopied` for each of the ranks: nothing reads the job's blocks there any more. Its result is still to come.
+        """`ApplyCopied`: these ranks no longer read the save's blocks. The last such rank ends the pins, before the job's result.
 
         Repeated or late messages are ignored.
 
@@ -371,7 +399,7 @@ class Ledger(OldLedgerCalls):
     def apply_abandoned(self, word: Abandoned) -> Settled | None:
         """`ApplyAbandoned`: the load has failed for its request, and its targets are reserved until every rank has reported.
 
-        Only the first word about a job returns the failure. The caller must then take a reference on each block of the job.
+        Only the first message about a job returns the failure. The caller must then take a reference on each block of the job.
 
         Raises:
             ProtocolError: a store, a job that was never emitted, or an unknown rank. Nothing has changed then.
@@ -396,7 +424,7 @@ class Ledger(OldLedgerCalls):
         )
 
     def _entry_of(self, word: Copied | Abandoned, said: str, action: str) -> OpenJob | None:
-        """The job that the ranks speak of; None if the job is over."""
+        """The open job that this message is about, or None if the job is over."""
         unknown = self._unknown(word.ranks)
         if unknown is not None or not 0 < word.job_id < self._next_job:
             raise ProtocolError(
@@ -413,11 +441,11 @@ class Ledger(OldLedgerCalls):
         return tracker if tracker is not None and tracker.generation == entry.job.generation else None
 
     def _unknown(self, ranks: Sequence[int]) -> int | None:
-        """The first of them that this engine does not have."""
+        """The first of these ranks that this engine does not have."""
         return None if self._ranks.issuperset(ranks) else next(r for r in ranks if r not in self._ranks)
 
     def _read_no_more(self, entry: OpenJob, ranks: Sequence[int]) -> None:
-        """The last rank that reads a store's blocks gives them back, whatever the job's result will be."""
+        """Note that these ranks no longer read a save's blocks. The last rank ends the pins, whatever the result will be."""
         if entry.reading:
             entry.reading = entry.reading.difference(ranks)
             if not entry.reading:
@@ -425,12 +453,12 @@ class Ledger(OldLedgerCalls):
                 self._released.append(Released(job_id=job_id, block_ids=self._pins.unpin(job_id)))
 
     def take_released(self) -> list[Released]:
-        """What has to be released in the block pool since this was asked last."""
+        """Hand out the blocks that were released since the last call. The caller must free them in the block pool."""
         released, self._released = self._released, []
         return released
 
     def apply_report(self, report: Report, now: float) -> Settled | None:
-        """`ApplyReport` for each of the ranks that say it; the settled job once every rank has reported, else None.
+        """`ApplyReport` for each rank that the report names. Returns the outcome once every rank has reported, and otherwise None.
 
         Ranks are a set, never a count: two reports of one rank (`ReplayReport`) must not stand for two ranks.
 
@@ -455,7 +483,7 @@ class Ledger(OldLedgerCalls):
         return None if entry.waiting else self._settle(entry, now)
 
     def _not_owed(self, report: Report) -> ProtocolError:
-        """Says why one of the report's ranks does not owe this report."""
+        """The error for a report that one of its ranks should not have sent."""
         unknown = self._unknown(report.ranks)
         if unknown is not None:
             return _refuse(report, f"report of an unknown rank (ranks are 0 to {len(self._ranks) - 1})", unknown)
@@ -468,10 +496,10 @@ class Ledger(OldLedgerCalls):
         return _refuse(report, "second report of this rank for this job", again)
 
     def _settle(self, entry: OpenJob, now: float) -> Settled:
-        """The job is over, its pins are released; what it means for its request is noted if that is still the same.
+        """End a job that every rank has reported. Its result reaches the request only if the job's generation is still current.
 
-        The ABA race, which this prevents (vLLM #52360; models `no-pins`, `late-report-to-new-job`, `count-per-request`):
-          1. Request "r" is scheduled; job 1 pins block 7 and is told to the ranks.
+        This prevents the following race (vLLM #52360; models `no-pins`, `late-report-to-new-job`, `count-per-request`):
+          1. Request "r" is scheduled; job 1 pins block 7 and goes to the ranks.
           2. The store is slow. "r" is preempted: vLLM frees its blocks. Block 7 stays, for the pin is a reference.
           3. "r" is resumed, or another request comes under the same id: generation 2, with other blocks, and job 2.
           4. Rank 0 reports job 1. A ledger by request id would see "a store of r is done" and could take it for job 2's.
@@ -518,13 +546,13 @@ class Ledger(OldLedgerCalls):
                 )
 
     def _note_known(self, entry: OpenJob) -> None:
-        """The store holds what was not bad, under the keys that are looked up now."""
+        """Remember that the store has the job's good blocks, unless the keys have changed since the job was made."""
         hashes = entry.job.hashes
         if entry.job.epoch == self._epoch:
             self._selection.known.add([h for p, h in enumerate(hashes) if p not in entry.bad] if entry.bad else hashes)
 
     def _load_settled(self, entry: OpenJob, current: Tracker | None) -> None:
-        """`LoadFinished`."""
+        """`LoadFinished`: note the load's result in its generation. After a failure, the request gets no further hit."""
         self._note_known(entry)
         if current is not None:
             current.move_load("LoadFailed" if entry.bad else "Loaded")
@@ -535,14 +563,14 @@ class Ledger(OldLedgerCalls):
 
     @property
     def mute(self) -> bool:
-        """The model's `mute`: vLLM's prefix cache may hold wrong bytes, so nothing is stored until a reset succeeds."""
+        """Whether all saves are stopped, because the local prefix cache may hold wrong KV. Only a successful reset ends this."""
         return self._mute
 
     def sibling_loads(self, request_id: str | None = None, block_ids: Sequence[int] = ()) -> int | None:
-        """`SiblingLoads`: another connector loads within the step that is being planned.
+        """`SiblingLoads`: another connector loads within the step that is being planned, so stop all saves until a reset.
 
-        vLLM counts its blocks as computed at once, for every request. It hears later that they did not arrive, and may
-        keep them even then. Following them was tried, and was wrong twice. Only programs for 0.1 give the arguments.
+        vLLM counts that connector's blocks as computed at once, for every request. It may keep them even if it later
+        hears that they did not arrive, so no cached block can be trusted. Only programs for 0.1 give the arguments.
         """
         if request_id is not None:
             return self._begin_step_load(block_ids)
@@ -550,14 +578,13 @@ class Ledger(OldLedgerCalls):
         return None
 
     def reset(self, epoch: str, *, refused: bool = False) -> set[str]:
-        """`Reset`: nothing stored before is known or addressed any more; open jobs only release.
+        """`Reset`: switch to the keys of `epoch`, and forget which blocks are stored. Open jobs now only release their blocks.
 
-        Generations end, except those whose load is still in flight: they will rest on old bytes, so they stay and store
-        nothing until they are admitted anew. Returns their request ids.
+        All generations end, except those whose load is in flight. These will build on old KV, so they save nothing
+        until they are admitted again. Returns their request ids.
 
-        `refused` (`ResetRefused`): vLLM has kept its prefix cache, so any later generation may rest on old bytes without
-        our knowing. A new epoch alone would let it store them under the new keys; so nothing is stored until a reset
-        succeeds.
+        `refused` (`ResetRefused`) means that vLLM has kept its prefix cache. Any later request may then hit old KV, and
+        would save it under the new keys. So nothing is saved until a reset succeeds.
         """
         self._mute, self._unmute = refused or bool(self._step_loads), bool(self._step_loads) and not refused
         self._epoch = epoch
@@ -624,7 +651,7 @@ class Ledger(OldLedgerCalls):
 
     @property
     def known_agings(self) -> int:
-        """When this number has grown by two, a hash that was not renewed meanwhile is forgotten."""
+        """How often the set of known hashes has aged. A hash is forgotten if it ages twice without a renewal."""
         return self._selection.known.agings
 
     def renew_known(self, hashes: Sequence[bytes]) -> None:
@@ -632,11 +659,11 @@ class Ledger(OldLedgerCalls):
         self._selection.known.renew(hashes)
 
     def forget_known(self, hashes: Sequence[bytes]) -> None:
-        """`Relearned`: a lookup did not find these; store them again when they come by."""
+        """`Relearned`: the store may lack these blocks, so save them again when a request offers them."""
         self._selection.known.discard(hashes)
 
     def view(self) -> LedgerView:
-        """The state in the model's words; a copy."""
+        """A copy of the state, in the form that tests compare with the model."""
         ranks, pins = self._ranks, self._pins
         return LedgerView(
             next_job=self._next_job,
@@ -662,7 +689,7 @@ class Ledger(OldLedgerCalls):
         )  # fmt: skip
 
     def snapshot(self) -> LedgerSnapshot:
-        """Figures for gauges, tests and conformance."""
+        """The current counters, for metrics and tests."""
         return LedgerSnapshot(
             pins=self._pins.snapshot(),
             open_jobs=len(self._open),

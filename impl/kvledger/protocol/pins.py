@@ -1,8 +1,10 @@
-"""Pins: which job holds a block-pool reference on which blocks.
+"""Counts the *pins*: the references that saves hold on their KV blocks, so that vLLM cannot reuse a block during its copy.
 
-What may live here: the table and its counts. Model: `held` of an entry of `ledger`, the operator `Pins`; `EmitStore` pins,
-the `ApplyReport` that settles a job unpins, `WithinBudget` is `fits`. Invariants: a job pins once and unpins once;
-`blocks()` counts for each block the open jobs that pinned it; no more than `max_blocks` distinct blocks are pinned.
+A job pins once and unpins once, and no more than `max_blocks` distinct blocks are pinned. This module only keeps the
+account; `scheduler/blocks.py` takes the references in vLLM's block pool.
+
+Model: `held` of an entry of `ledger`, and the operator `Pins`. `EmitStore` pins, `ApplyCopied` or `ApplyReport` unpins,
+and `WithinBudget` is `fits`.
 """
 
 from collections.abc import Iterator
@@ -13,7 +15,7 @@ from kvledger.errors import ProtocolError
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PinSnapshot:
-    """Distinct blocks pinned now, the most ever pinned at once, the budget, and jobs that hold pins."""
+    """The pin counts at one moment: distinct blocks now and at the peak, the budget, and the jobs that hold pins."""
 
     blocks: int
     blocks_max: int
@@ -22,10 +24,10 @@ class PinSnapshot:
 
 
 class PinTable:
-    """References that store jobs hold on their source blocks.
+    """Knows which blocks each save has pinned, and enforces the budget, so that saves never take the whole KV cache.
 
-    A burst pins thousands of blocks in a step, nearly always one job each: so sets do the work, and only blocks that
-    several jobs read are counted.
+    A burst pins thousands of blocks in a step, and nearly each block has only one job. So the pinned blocks are a set,
+    and only blocks with several jobs have a counter.
     """
 
     def __init__(self, max_blocks: int) -> None:
@@ -89,7 +91,7 @@ class PinTable:
         self._peak = max(self._peak, len(self._pinned))
 
     def unpin(self, job_id: int) -> tuple[int, ...]:
-        """`Pins`, given back: forget the job's pins and return its blocks tail first, the order in which vLLM frees a request.
+        """End the job's `Pins`, and return its blocks. The last block comes first, as when vLLM frees a request.
 
         Raises:
             ProtocolError: the job holds no pins.

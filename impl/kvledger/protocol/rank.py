@@ -1,10 +1,15 @@
-"""The rank's ledger: jobs in, exactly one report each out, whatever happens.
+"""A rank's half of the protocol: it tracks each job from its arrival to its one report.
 
-What may live here: the rank-side actions of the model, under their names. No clock, no thread (the worker side calls
-under its own lock). Spec actions: `RankAccept`, `RankStart`, `RankCopied`, `RankFinish`, `RankQuarantine`,
-`RankAbandon`, `RankDrop`, `RankExpire`, `TakeReports`.
-Invariants: a held store starts only after its confirmation; a job is reported once; a job that may still move bytes of KV blocks
-is not reported before its bound; nothing here is kept by request.
+The scheduler side frees KV blocks because of what the ranks report, so these rules must hold whatever fails:
+
+- A held save starts only after the scheduler side has confirmed it.
+- Each job is reported exactly once.
+- A job that may still move bytes of KV blocks is not reported before its time limit.
+- Nothing here is kept by request id, because vLLM reuses those ids.
+
+This module has no clock, thread or lock. The code and the model call a save a *store*. A docstring that begins with a
+name like `RankStart` implements that action of the TLA+ model: `RankAccept`, `RankStart`, `RankCopied`, `RankFinish`,
+`RankQuarantine`, `RankAbandon`, `RankDrop`, `RankExpire` and `TakeReports`.
 """
 
 from collections import OrderedDict
@@ -23,7 +28,10 @@ STARTED = (Life.RUNNING, Life.COPIED)
 
 @dataclass(slots=True)
 class RankJob:
-    """A job on this rank. `until` bounds its running or quarantined life (s); `guarded` stages are never cut short."""
+    """The state of one open job on this rank.
+
+    A job that runs or is in quarantine expires at the time `until`, unless it is `guarded` (see `RankLedger.proceed`).
+    """
 
     job: Job
     life: Life = Life.QUEUED
@@ -35,7 +43,7 @@ class RankJob:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankSnapshot:
-    """Figures for gauges, tests and conformance."""
+    """How many of a rank's jobs are in each state, for metrics and tests."""
 
     queued: int
     running: int
@@ -45,17 +53,20 @@ class RankSnapshot:
 
 
 class RankLedger:
-    """One rank's jobs. The caller serialises access."""
+    """One rank's account of its jobs. It says whether a job may start or go on, and makes the job's report.
+
+    It is not thread-safe. The rank's threads share it through `LockedRankLedger`.
+    """
 
     def __init__(self, *, rank: int, stuck_after_s: float, quarantine_s: float) -> None:
         self._rank = rank
         self._stuck_after_s = stuck_after_s
         self._quarantine_s = quarantine_s
-        # Stores that no thread may see. They are not among `_jobs`, because waiting on this rank cannot end them.
+        # Saves that await their verdict. They are not among `_jobs`, because only a later plan can start or end them.
         self._held: dict[int, Job] = {}
         self._refused: set[int] = set()
         self._jobs: dict[int, RankJob] = {}
-        # Two views of `_jobs`, so that no step of one job looks at all jobs that wait.
+        # Two indexes of `_jobs`, so that handling one job does not scan all queued jobs.
         self._queued: dict[Kind, OrderedDict[int, RankJob]] = {kind: OrderedDict() for kind in Kind}  # by id
         self._begun: dict[int, RankJob] = {}
         self._reports: list[Report] = []
@@ -63,7 +74,7 @@ class RankLedger:
         self._retired: OrderedDict[int, None] = OrderedDict()
 
     def accept(self, job: Job, *, holds_stores: bool = False) -> None:
-        """`RankAccept`: the job joins the FIFO. With `holds_stores`, a store first waits for its verdict (`Taken`).
+        """`RankAccept`: queue the job. With `holds_stores`, a save first waits for its verdict (`Taken` in the model).
 
         Raises:
             ProtocolError: this rank has seen the job before.
@@ -77,7 +88,7 @@ class RankLedger:
             self._enqueue(job)
 
     def apply_verdicts(self, confirmed: Iterable[int], refused: Iterable[int]) -> list[Job]:
-        """`Judged` of `RankAccept`: the confirmed stores join the FIFO. Returns the refused stores, for `drop`.
+        """`Judged`, a part of `RankAccept`: queue the confirmed saves. Returns the refused saves, which the caller must `drop`.
 
         Ids of jobs that are not held are ignored, because a plan may repeat a verdict.
         """
@@ -98,7 +109,7 @@ class RankLedger:
             self._queued[job.kind] = OrderedDict(sorted(queue.items()))
 
     def start(self, kind: Kind, now: float) -> Job | None:
-        """`RankStart`: the lowest queued job of this kind begins to run, or None."""
+        """`RankStart`: start and return the oldest queued job of this kind. None if no such job is queued."""
         entry = next(iter(self._queued[kind].values()), None)
         if entry is None:
             return None
@@ -119,9 +130,10 @@ class RankLedger:
         return [len(entry.job.block_ids) for entry in islice(self._queued[kind].values(), most)]
 
     def proceed(self, job_id: int, now: float, *, guarded: bool = False) -> bool:
-        """Ask before each stage of a running job; renews its bound. False: it was given up, touch nothing more.
+        """Whether a running job may begin its next stage. If so, its time limit starts anew.
 
-        `guarded` stages write KV blocks from this process and end by themselves: such a job is not given up meanwhile.
+        False means that the job was given up, and must not touch its blocks again. A `guarded` stage writes KV blocks
+        from this process and always ends by itself, so the job cannot be given up during that stage.
         """
         entry = self._jobs.get(job_id)
         if entry is None or entry.life not in STARTED or entry.abandoned:
@@ -139,7 +151,7 @@ class RankLedger:
             )
 
     def copied(self, job_id: int) -> bool:
-        """`RankCopied`: the blocks of a staged store are in slots, or will never be read. False if it was given up before."""
+        """`RankCopied`: a staged save no longer reads its blocks, so their pins can go. False if it was given up before."""
         entry = self._jobs.get(job_id)
         if entry is None or entry.life is not Life.RUNNING:
             return False
@@ -160,13 +172,13 @@ class RankLedger:
         return True
 
     def quarantine(self, job_id: int, bad: tuple[int, ...], now: float) -> bool:
-        """`RankQuarantine`: the call gave up while bytes of KV blocks may move: no report before the bound."""
+        """`RankQuarantine`: a call has timed out, and may still move bytes of KV blocks. Delay the report by `quarantine_s`."""
         entry = self._jobs.get(job_id)
         if entry is None or entry.life is not Life.RUNNING:
             return False
         self._move(entry, "RankQuarantine")
         entry.until = now + self._quarantine_s
-        entry.guarded = False  # the bound ends a quarantine, whatever stage came before
+        entry.guarded = False  # a quarantine always expires, even after a guarded stage
         entry.bad = bad
         return True
 
@@ -182,7 +194,7 @@ class RankLedger:
         return True
 
     def drop(self, job: Job) -> None:
-        """`RankDrop`: the job is reported without having started (told but never submitted, refused, cancelled, shutdown)."""
+        """`RankDrop`: report a job that has never started, because it was refused, cancelled or not submitted, or at shutdown."""
         self._held.pop(job.job_id, None)
         self._refused.discard(job.job_id)
         if job.job_id not in self._jobs:
@@ -245,11 +257,11 @@ class RankLedger:
         return not self._jobs
 
     def census(self) -> list[tuple[Kind, Life, int]]:
-        """Kind, life and number of blocks of every open job."""
+        """The kind, the state and the number of blocks of every open job."""
         return [(e.job.kind, e.life, len(e.job.block_ids)) for e in self._jobs.values()]
 
     def view(self) -> RankView:
-        """The state in the model's words; a copy."""
+        """A copy of the state, in the form that tests compare with the model."""
         return RankView(
             lives={j: e.life for j, e in self._jobs.items()},
             over=frozenset(self._retired),
@@ -260,7 +272,7 @@ class RankLedger:
         )
 
     def snapshot(self) -> RankSnapshot:
-        """Figures for gauges, tests and conformance."""
+        """Count the jobs in each state."""
         lives = [e.life for e in self._jobs.values()]
         return RankSnapshot(
             queued=lives.count(Life.QUEUED),

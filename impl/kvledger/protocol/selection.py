@@ -1,10 +1,13 @@
-"""Which blocks of a request are to be stored now.
+"""Chooses which of a request's complete blocks the next save takes, so that no block is saved twice or forgotten.
 
-What may live here: the choice that `EmitStore` makes, and what `AfterReports` says of another try. Model: the variable
-`knownStored`, and of a tracker `frontier`, `retry` and `attempts`.
-Invariants: a hash is written by one open job at a time; every block
-below a tracker's frontier was issued, is known to be stored, or is to be tried again; what waits for room in the budget
-is not passed over.
+A request's *frontier* is the index of its first block that has not been considered yet. These rules hold:
+
+- Only one open job at a time saves a given hash.
+- Each block before the frontier has had a job, needs none, or waits for a retry.
+- The frontier stops at a block for which the budget of pins has no room.
+
+Model: the choice that `EmitStore` makes, the retries of `AfterReports`, the variable `knownStored`, and a tracker's
+`frontier`, `retry` and `attempts`.
 """
 
 import enum
@@ -19,7 +22,10 @@ from kvledger.protocol.pins import PinTable
 from kvledger.protocol.tracker import Tracker
 
 KNOWN_HASHES = 1 << 17
-"""At least. One half must hold vLLM's cache twice. Otherwise renewals alone fill that half, and cause ever more rechecks."""
+"""The least capacity of `KnownHashes`. Each of its two halves must also hold the local prefix cache twice.
+
+Otherwise renewals alone would fill a half, and cause ever more rechecks.
+"""
 STRETCH = 256
 
 Chosen = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
@@ -27,7 +33,7 @@ Chosen = tuple[Sequence[int], Sequence[int], Sequence[bytes]]
 
 
 class Decline(enum.Enum):
-    """Why a block that could be stored was not issued now."""
+    """Why a complete block was not put into a save. The values are labels of a metric."""
 
     BUDGET = "budget"  # waits: too many blocks are pinned
     KNOWN = "known"  # this process stored it already
@@ -42,7 +48,11 @@ class Decline(enum.Enum):
 
 
 class Selection:
-    """What the store has, what is on its way there, and what is to be tried again. Part of the ledger."""
+    """The part of the ledger that chooses the blocks of each save.
+
+    It skips blocks that are known to be stored or that another job is saving, and it schedules the retries of failed
+    blocks.
+    """
 
     def __init__(
         self,
@@ -77,7 +87,10 @@ class Selection:
         return chosen, [block_ids[i] for i in chosen], [hashes[i] for i in chosen]
 
     def _behind_known(self, first: int, stop: int, block_ids: Sequence[int], hashes: Sequence[bytes]) -> int:
-        """Pass over the stretches from `first` on that have nothing to store. In a conversation, those are nearly all."""
+        """Skip the leading runs of `STRETCH` blocks that need no save, and return the index after them.
+
+        In a conversation, that skips nearly all blocks.
+        """
         while (end := first + STRETCH) <= stop:
             names = hashes[first:end]
             if not self.known.has_young(names):
@@ -147,10 +160,10 @@ class Selection:
         return Decline.IN_FLIGHT if h in self.storing else None
 
     def retry_later(self, tracker: Tracker, index: int, now: float, *, tried: bool) -> None:
-        """`AfterReports`: the block is issued again while the generation owns it, a bounded number of times.
+        """`AfterReports`: schedule another save of a block that has failed, up to `max_store_attempts` attempts.
 
-        An outage uses up none of them: the block is offered until the store is back, with a pause in between that leaves it
-        alone for as long as the ranks do.
+        If the store was unavailable, the block was not `tried`, and no attempt is used up. Its retry then waits for as
+        long as the ranks skip the store.
         """
         if not tried:
             tracker.retry[index] = now + self._outage_pause_s

@@ -1,4 +1,8 @@
-"""vLLM's block pool and block tables, as the scheduler side uses them."""
+"""The scheduler side's access to vLLM's block pool and block tables.
+
+kvledger reads vLLM's own tables and keeps no copy, because a copy could get out of step. vLLM's
+`kv_connector_block_state` copies a whole table, so it is used only for Mamba state.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
@@ -18,7 +22,11 @@ if TYPE_CHECKING:
 
 
 class Blocks:
-    """vLLM hands over the pool and the tables after it has built the connector."""
+    """Pins, frees and evicts KV blocks through the public methods of vLLM's block pool, and reads the requests' block tables.
+
+    It also watches that pinned blocks keep their content (`changed`). vLLM hands over the pool and the tables only
+    after it has built the connector, so no constructor may use them.
+    """
 
     has_work = False  # it acts only when another part calls it
 

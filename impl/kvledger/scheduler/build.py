@@ -1,4 +1,4 @@
-"""Builds the scheduler side from vLLM's configuration."""
+"""Builds the scheduler side from vLLM's configuration: its ledger, its lookup thread, its tiers and its budgets."""
 
 import logging
 from collections.abc import Callable
@@ -52,7 +52,11 @@ def make_scheduler_side(
     attachment: LocalStore | None,
     if_failed: ExitStack,
 ) -> SchedulerSide:
-    """Raises StoreError if the engine loads, and its client for lookups cannot join the store. `if_failed` gets what to close."""
+    """Join the store and build the scheduler side. All that must be closed after an error is added to `if_failed`.
+
+    Raises:
+        StoreError: the engine loads, and its client for lookups cannot join the store.
+    """
     config, facts = vllm_config.kv_transfer_config, engine.facts
     recompute_failed_loads(config)
     say_compression(settings, keys)
@@ -131,7 +135,7 @@ def make_scheduler_side(
 
 
 def can_limit(vllm_config: "VllmConfig", settings: Settings, plan: GroupPlan) -> bool:
-    """Whether a prompt's beginning hits by itself, and the scheduler knows how large that beginning is in the store."""
+    """Whether `SaveLimit` can work: a prompt's beginning must hit without its end, and its size in the store must be known."""
     if plan.slides or settings.compression != "off":
         return False
     # `stored_bytes` assumes that all groups and pipeline stages have objects of one size.
@@ -150,7 +154,7 @@ def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore 
 
 
 def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter: Meter) -> list[WatchedTier]:
-    """Only this process logs what is wrong with a tier at the start."""
+    """Open the tiers for the lookups. Only this process logs what is wrong with a tier at the start."""
     join = partial(join_store, connect, name="lookup old")
     tiers = [WatchedTier(tier, settings, health.faults, meter) for tier in tiers_of(without_transfers(settings), join)]
     for watched in tiers:
@@ -164,11 +168,13 @@ def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter
 
 
 def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> int:
-    """Most blocks that may be pinned at once: a fraction of the pool, but enough for the `usual_tokens` of healthy saves.
+    """The most blocks that may be pinned at once: a share of the pool, but enough for the `usual_tokens` of healthy saves.
 
-    Staged, a pin lasts for a copy, whatever the store does: as many blocks as a request of full length has are always
-    allowed, so that a pool that just fits it stores all of it. Direct, a pin lasts as long as the store may hang: such a
-    request (and the null block) always fits beside the pins; at least 1 in a pool that is too small for both.
+    With staged transfers, a pin lasts only for a copy, whatever the store does. So the budget always covers a request
+    of full length, and even a pool that barely fits such a request saves all of it.
+
+    With direct transfers, a pin lasts for as long as the store hangs. So a request of full length and the null block
+    must always fit beside the pins. The budget is at least 1, even if the pool is too small for that.
     """
     if settings.max_pinned_blocks is not None:
         return min(settings.max_pinned_blocks, plan.num_blocks)
@@ -195,7 +201,7 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
 
 
 def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None) -> TraceRecorder | None:
-    """The recorder that `trace_dir` asks for, if any."""
+    """The writer of the event trace, if `trace_dir` is set."""
     if settings.trace_dir is None:
         return None
     return TraceRecorder(
@@ -209,7 +215,7 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None
 
 
 def say_compression(settings: Settings, keys: KeySpace) -> None:
-    """Name what `compression` cannot do in this engine."""
+    """Log whether this engine compresses its objects, and what that means for sharing."""
     if settings.compression == "off" or keys.secrets:  # sealed objects are shared with and without compression
         return
     if keys.format != COMPRESSED:
@@ -226,7 +232,7 @@ def say_compression(settings: Settings, keys: KeySpace) -> None:
 
 
 def say_secrets(settings: Settings, keys: KeySpace) -> None:
-    """Name the secrets by their fingerprints."""
+    """Log the fingerprints of the secrets that encrypt and decrypt the objects."""
     if not keys.secrets:
         return
     new, *old = (secret.fingerprint for secret in keys.secrets)

@@ -1,4 +1,4 @@
-"""Translates vLLM's requests, schedules and hashes for `protocol/marks.py`, and evicts the blocks that the marks refuse."""
+"""Connects vLLM to `protocol/marks.py`, which decides whether a block really holds the KV that its hash promises."""
 
 import logging
 from collections import deque
@@ -32,6 +32,8 @@ _MEANINGS = {
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class _RequestWriter(Writer):
+    """A `Writer` that also knows which admission of a vLLM request it stands for."""
+
     preemptions: int
     """The request's count at the admission. With a higher count, the request has lost this admission's blocks."""
     trusts_load: bool = True
@@ -40,7 +42,12 @@ class _RequestWriter(Writer):
 
 
 class ConfirmedBlocks:
-    """vLLM's block pool calls `allocated`, `hashed` and `moved`. Whoever has only ids calls `marks` directly."""
+    """Follows which blocks really hold their KV, so that no block of a failed or cancelled step is saved or hit.
+
+    It translates vLLM's requests, schedules and hashes for `Marks`, and evicts the refused blocks from the local prefix
+    cache. vLLM's block pool calls `allocated`, `hashed` and `moved`. A caller that needs no translation uses `marks`
+    directly.
+    """
 
     has_work = False  # `begin_step` and `end_step` run in quiet steps, too
 
@@ -116,7 +123,7 @@ class ConfirmedBlocks:
         self.marks.lower(self._writers[request], UNKNOWN_WEIGHTS)
 
     def distrust_load(self, request: "Request") -> None:
-        """If this new admission waits for a load, another connector brings KV whose weights nobody has compared."""
+        """Save nothing of this new admission if another connector loads its KV, because that KV may be of other weights."""
         self._writers[request].trusts_load = False
 
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
@@ -155,7 +162,7 @@ class ConfirmedBlocks:
         self.marks.emitted(job, self._writers[request])
 
     def found_nan(self, job_id: int, position: int) -> list[int]:
-        """See `Marks.found_nan`, which may evict pinned blocks."""
+        """Refuse all KV that may build on this block of a save (`Marks.found_nan`). That may evict pinned blocks."""
         self._blocks.stop_watching_all()
         return self.marks.found_nan(job_id, position, self._writers.values())
 
@@ -203,7 +210,7 @@ class ConfirmedBlocks:
         self._admitted.clear()
 
     def _check_copies(self, output: "SchedulerOutput") -> None:
-        """A step without a forward may skip its copies."""
+        """Take back each promise whose copy this step may not make. A step without a forward may skip its copies."""
         targets = {copy.dst_block_id for copy in output.kv_cache_block_copies or ()}
         for mark, target in self._copies.items():
             if not output.num_scheduled_tokens or target not in targets:
@@ -211,7 +218,10 @@ class ConfirmedBlocks:
         self._copies.clear()
 
     def _check_plans(self, scheduled: dict[str, int]) -> None:
-        """vLLM may have preempted a request, or shortened its step, after it hashed the request's blocks (contract G34)."""
+        """Take back each promise whose blocks this step will not fill.
+
+        vLLM may have preempted a request, or shortened its step, after it hashed the request's blocks (contract G34).
+        """
         for request, ends in self._planned.items():
             writer = self._writer(request)
             reached = request.num_computed_tokens + scheduled.get(request.request_id, 0)

@@ -1,4 +1,4 @@
-"""What all parts of the scheduler side work with."""
+"""The objects that the parts of the scheduler side share."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,7 +24,11 @@ from kvledger.vllm_glue.engine import Engine
 
 @dataclass(eq=False)
 class Context:
-    """Nothing here is replaced while the engine runs."""
+    """Bundles the settings, the ledger and the other shared objects, so that each part needs only one argument for them.
+
+    It also builds the shared parts, such as `Blocks` and `ConfirmedBlocks`. Nothing here is replaced while the engine
+    runs.
+    """
 
     settings: Settings
     plan: GroupPlan

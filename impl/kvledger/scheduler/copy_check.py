@@ -1,8 +1,11 @@
-"""Checks on real KV that ranks which count as copies hold the same bytes. It protects models that kvledger has never seen.
+"""Checks on real KV that ranks with replicated KV, which the code calls *copies*, do hold the same bytes.
 
-The first step that computes a full block of such a group asks every rank for a sample of that block. Only values that a step
-has written count. Store jobs wait here until the samples have agreed, which takes a step or two. After that the check costs
-nothing. If the samples differ, the engine neither stores nor loads any more. Spec: `Copies`.
+Such ranks share one object for each block. vLLM's configuration says which ranks they are, and this check protects
+models for which that is wrong.
+
+The first step that computes a full block of such a group asks every rank for a sample of that block. Only values that a
+step has written count. Saves wait here until the samples have agreed, which takes a step or two. After that the check
+costs nothing. If the samples differ, the engine neither saves nor loads any more. Spec: `Copies`.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -26,7 +29,10 @@ TAIL_SHARE = 16
 
 
 class CopyCheck:
-    """`group_of` gives the cache group of a block's name."""
+    """Asks the ranks for samples of each replicated cache group, and holds the group's saves back until the samples agree.
+
+    `group_of` gives the cache group of a block's name.
+    """
 
     def __init__(self, plan: GroupPlan, group_of: Callable[[bytes], int]) -> None:
         self._plan = plan
@@ -118,7 +124,7 @@ class CopyCheck:
         return self._blank[group.index] < BLANK_SAMPLES
 
     def sort(self, stores: list[Job]) -> tuple[list[Job], list[Job]]:
-        """`Tell` and `Drop`, for this step's store jobs and those that wait. Returns the jobs to tell, and the jobs to drop.
+        """`Tell` and `Drop`: sort the new and the waiting saves. Returns the jobs to send to the ranks, and the jobs to drop.
 
         A job waits only for samples that are on their way, so it never keeps its pins for long.
         """

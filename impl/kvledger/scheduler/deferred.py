@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False)
 class Origin:
-    """The admission that would have saved the blocks. It keeps no request alive."""
+    """What a deferred save needs to know of the admission that computed its blocks. It keeps no request alive."""
 
     writer: Writer
     home: Home
@@ -25,7 +25,11 @@ class Origin:
 
 
 class DeferredSaves:
-    """A tuple for each block would start the garbage collector, so each part of a note has its own table."""
+    """Keeps a *note* for each block whose save is deferred: its name, its origin, and its hash in the local prefix cache.
+
+    A note is valid only while the block keeps that hash. Each field has its own table, because a tuple for each block
+    would start the garbage collector.
+    """
 
     def __init__(self, blocks: Blocks, marks: Marks) -> None:
         self._blocks = blocks

@@ -1,4 +1,6 @@
-"""Key epochs: which keys an engine uses after a reset or after new weights. `spec/models/Epochs.tla` is the model.
+"""Decides which keys an engine uses after a reset or after new weights. `spec/models/Epochs.tla` is the model.
+
+The *epoch* is the part of each key that changes then, so that the KV of different weights never shares a key.
 
 A reset or a call to the ranks only raises a doubt. The next request or forward decides, by the first rule that applies:
 
@@ -26,14 +28,17 @@ logger = logging.getLogger(__name__)
 
 
 class Epoch(NamedTuple):
-    """A key epoch. `mute`: vLLM's cache may still hold old KV, so nothing is stored until a reset succeeds."""
+    """The epoch that an engine's keys get next.
+
+    `mute` means that the local prefix cache may still hold old KV, so nothing is saved until a reset succeeds.
+    """
 
     name: str
     mute: bool
 
 
 class Cause(NamedTuple):
-    """Why an engine has left its epoch, for the log. `avoidable`: with `fixed_weights` the engine would have stayed."""
+    """Why an engine has left its epoch, for the log. It is `avoidable` if the engine would have stayed with `fixed_weights`."""
 
     text: str
     avoidable: bool = False
@@ -51,7 +56,7 @@ _FORGOTTEN = (
 
 
 class Doubt(enum.IntEnum):
-    """The strongest sign of a change since the last request."""
+    """The strongest sign since the last request that the weights may have changed."""
 
     NONE = enum.auto()
     HINT = enum.auto()
@@ -67,9 +72,10 @@ class Doubt(enum.IntEnum):
 
 
 class Epochs:
-    """Decides the next epoch. `run` and `fixed` are the settings `training_run` and `fixed_weights`.
+    """Collects the signs of new weights, and chooses the next epoch by the rules at the top of this file.
 
-    `outdate` keeps all KV that vLLM has so far from being saved.
+    `run` and `fixed` are the settings `training_run` and `fixed_weights`. `outdate` keeps all KV that vLLM has so far
+    from being saved.
     """
 
     def __init__(
@@ -83,7 +89,7 @@ class Epochs:
         outdate: Callable[[], None],
     ) -> None:
         self.alone = False
-        """Whether the epoch is private."""
+        """Whether the engine is isolated: no other engine has its epoch."""
         self.trusts_siblings = True
         """Whether the KV that another connector loads counts as KV of this epoch's weights."""
         self._told_version = told_version
@@ -113,13 +119,16 @@ class Epochs:
         return self._doubt is not Doubt.NONE
 
     def before_change(self, *, is_known: bool = False) -> None:
-        """Find out what serving has changed, before anybody else can. `is_known`: one of vLLM's own calls will write."""
+        """Read the model before a call can change it, so that what the forwards have changed is not blamed on the call.
+
+        `is_known` means that one of vLLM's own calls will write.
+        """
         if self._has_served and (is_known or not self._fixed):
             self._discount_serving(self._ranks.read(with_parameters=False))
             self._has_served = False
 
     def _discount_serving(self, now: Content | None) -> None:
-        """Forwards overwrite scratch tensors, whatever their names are. That is no change of the model.
+        """Accept `now` as unchanged if only forwards can have changed it. Forwards overwrite scratch tensors of any name.
 
         A trainer or a program in the engine's process may have written without a call, so its buffers and facts still count.
         """
@@ -148,7 +157,7 @@ class Epochs:
             self._doubt = Doubt.ADAPTER
 
     def hint(self, *, at_once: bool = False) -> None:
-        """`ResetSparesConnector`, or `ServerResets` if the weights shall be compared at once."""
+        """`ResetSparesConnector`: vLLM has reset only its own cache. With `at_once`, compare the weights now (`ServerResets`)."""
         if self._fixed or self.is_in_doubt:
             return
         if not (at_once and self._is_equal(self._read())):
@@ -166,7 +175,7 @@ class Epochs:
         self._note(cause)
 
     def _note(self, cause: Cause) -> None:
-        """The log must not advise `fixed_weights` if that setting would not have helped."""
+        """Keep the best cause for the log, which must not advise `fixed_weights` if that setting would not have helped."""
         if self._cause is None or (self._cause.avoidable and cause is not _RESET):
             self._cause = cause
 
@@ -178,7 +187,11 @@ class Epochs:
         return told
 
     def reset(self, *, refused: bool, mute: bool = False) -> Epoch:
-        """`Reset`, `RemoteReset` and `Pause`, or `ResetRefused` if vLLM has kept its cache. `mute`: the engine is mute so far."""
+        """`Reset`, `RemoteReset` and `Pause`: the epoch after a reset of the connector.
+
+        `refused` means that vLLM has kept its cache (`ResetRefused`), and `mute` that the engine's saves are stopped so
+        far.
+        """
         told = self._hear_version()
         if not refused and not self._fresh:
             self._fresh = True

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 
 
 class RequestState:
-    """One request, from its arrival to its end."""
+    """All that the parts of the scheduler side remember about one request, from its arrival to its end.
+
+    Unlike an `Admission`, it survives a preemption.
+    """
 
     __slots__ = ("admitted", "hit", "is_delivered", "kept_prefix", "last_load", "offer", "request", "sources", "turn")
 
@@ -33,27 +36,30 @@ class RequestState:
         """Whether another connector has begun to deliver the KV of its prompt."""
         self.kept_prefix: KeptPrefix | None = None
         self.offer: Sources | None = None
-        """The account of the hit that vLLM was offered, until the admission or the end of the load."""
+        """Where the tokens of the hit that vLLM was offered come from. Kept until the admission or the end of the load."""
         self.admitted: Sources | None = None
-        """The account of the latest admission."""
+        """Where the tokens of the latest admission came from."""
         self.sources: Sources | None = None
-        """The account of the first prefill, from its first step on. None if nothing needs an account."""
+        """The same for the first prefill, from its first step on. None if no log or receipt needs it."""
 
 
 @dataclass(slots=True, eq=False)
 class Admission:
-    """One generation of a request: from the allocation of its blocks to its preemption, its end or a reset."""
+    """One generation of a request, with the progress of its saves.
+
+    It lasts from the allocation of the request's blocks to its preemption, its end or a reset.
+    """
 
     state: RequestState
     request: "Request"
     preemptions: int
     """How often vLLM had preempted the request before."""
     resumed: int | None = None
-    """Where its first step has begun. None before that step."""
+    """The token position at which its first step has begun. None before that step."""
     planned: int = 0
     """The tokens that are computed if the last noted step runs. This chooses what to save, and confirms nothing."""
     offered: int = 0
-    """How many blocks its last step could store."""
+    """How many leading blocks were ready to be saved in its last step."""
     first_own: int | None = None
     """From this index on, it computes or loads its blocks itself. The blocks before are a hit in vLLM's cache."""
     cached_states: set[int] = field(default_factory=set)
@@ -76,7 +82,7 @@ class Admission:
         return bool(self.preemptions != self.request.num_preemptions)
 
     def note_step(self, num_scheduled: int) -> None:
-        """vLLM schedules a step. `num_computed_tokens` counts only now, because earlier it includes an open load."""
+        """Note a scheduled step. `num_computed_tokens` is read only now, because earlier it includes an unfinished load."""
         self.planned = self.request.num_computed_tokens + num_scheduled
         if self.resumed is None:
             self.resumed = self.request.num_computed_tokens

@@ -27,7 +27,10 @@ REASON = "larger_than_store"
 
 
 class SaveLimit:
-    """How many leading tokens of a request fit into the store. A `memory_bytes` of 0 means that there is no limit."""
+    """Knows how many leading tokens of a request fit into the store. `Saves` saves no more than these `tokens`.
+
+    A `memory_bytes` of 0 means that there is no limit.
+    """
 
     has_work = False  # its own thread asks the master
 

@@ -1,6 +1,6 @@
-"""What to store: offers the blocks that each step shall compute to the ledger, and pins the jobs that the ledger emits.
+"""Decides which blocks each step saves.
 
-This follows vLLM's plans. Whether a job may start is decided later, by `protocol/marks.py`.
+This follows what vLLM plans to compute. Whether a job may really start is decided later, by `protocol/marks.py`.
 """
 
 import logging
@@ -34,7 +34,11 @@ Handed = Sequence[tuple[int, int, int]]
 
 
 class Saves:
-    """The store jobs of one engine. `prompts` says whether it stores prompts. For `soft_pin`, see `Retention.soft_pin`."""
+    """Makes an engine's save jobs: it offers each request's new blocks to the ledger, and pins the blocks of the resulting jobs.
+
+    With write-back, it leaves most blocks to `WriteBack` instead. `prompts` is False for a decode engine, which saves
+    only the answers. For `soft_pin`, see `Retention.soft_pin`.
+    """
 
     def __init__(
         self,
@@ -100,16 +104,17 @@ class Saves:
         self._windows.release(admission)
 
     def release_windows(self) -> None:
-        """vLLM refuses to reset its cache while any block has a reference."""
+        """Give back the blocks held for answers' sliding windows. vLLM refuses a reset while any block has a reference."""
         for admission in self.admissions.values():
             self._windows.release(admission)
 
     def finished(self, admission: Admission, now: float) -> list[Job]:
-        """The last saves of a request. Other requests may hit the blocks that it leaves in vLLM's cache, and store them."""
+        """Make the last saves of a request that has ended."""
         admission.note_finish()
         computed = admission.request.num_computed_tokens
         if computed > self._limit.tokens:
             self._limit.count_skipped(min(computed, self._wanted_tokens(admission.request)))
+        # Other requests may hit the blocks that this request leaves in the cache, and need their names to save them.
         gives_names = self.plan.mixes_drafts and self.confirmed.may_save(admission.request)
         if gives_names and (names := self.names.of(admission.request)) is not None:
             frontier, _ = self.ledger.progress(admission.request_id)
@@ -162,7 +167,7 @@ class Saves:
         del self._with_cached_states[admission]
 
     def emit_handed(self, admission: Admission, handed: Handed, now: float, jobs: Sequence[Job] = ()) -> None:
-        """Save these states at vLLM's positions (contract G23), but not a second time beside `jobs`."""
+        """Save the recurrent states that vLLM hands over (contract G23), unless `jobs` already have them."""
         generation = self.ledger.generation(admission.request_id)
         saved = {block_id for job in jobs if job.generation == generation for block_id in job.block_ids}
         for end, states in self._still_there(admission, handed).items():
@@ -292,7 +297,7 @@ class Saves:
         return self.plan.hit(min(final_tokens(self.plan, admission.request, admission.planned), most))
 
     def _still_there(self, admission: Admission, handed: Handed) -> dict[int, dict[int, int]]:
-        """By position, each group's block. vLLM may have given a block away since it noted the block for the hand-over."""
+        """The handed states that still exist, by position and group. vLLM may have reused a block since it noted the block."""
         groups = {group.index: group for group in self.plan.groups}
         states: dict[int, dict[int, int]] = {}
         for group, block_id, end in handed:
@@ -343,7 +348,7 @@ class Saves:
         return [*table[:first], *fitting, *table[last:]]
 
     def check_release(self, released: Sequence[Released]) -> None:
-        """Checks `PinnedNotFreed` in production: a block that vLLM has given away has lost its hash."""
+        """Check `PinnedNotFreed` at run time. If a block has lost its hash while pinned, the save's objects will be removed."""
         for one in released:
             if self.blocks.changed(one.job_id):
                 self._suspect.add(one.job_id)
@@ -353,9 +358,10 @@ class Saves:
                 self.observer.faults.record("pinned block changed", meaning, level=logging.ERROR)
 
     def found_nan(self, job_id: int, position: int) -> None:
-        """Other ranks and later jobs may be saving what was computed on this block. Their objects are removed afterwards.
+        """A rank has found NaN in this block of a save. Note what may build on it, so that those objects are removed afterwards.
 
-        A rank copies its jobs in order, so no later job has ended yet.
+        Other ranks and later jobs may be saving such KV already. A rank copies its jobs in order, so no later job has
+        ended yet.
         """
         if self.confirmed.marks.is_open(job_id):  # otherwise the rank has given the job up
             self._after_nan[job_id] = min(position, self._after_nan.get(job_id, position))

@@ -1,8 +1,16 @@
-"""The scheduler side behind vLLM's hooks: translates vLLM's objects for the ledger and its decisions back. One thread.
+"""The half of the connector that runs in vLLM's scheduler. It plans each save and load, and applies the ranks' reports.
 
-Hook → action: `on_new_request`, `get_num_new_matched_tokens` → lookup; `update_state_after_alloc` → `BeginGeneration`;
-`build_connector_meta` → `EndGeneration` of preempted requests, `SiblingLoads`, `EmitLoad`, `EmitStore`; `update_connector_output` →
-`ApplyCopied`, `ApplyAbandoned`, `ApplyReport`; `request_finished` → `EndGeneration`; `reset_cache` → `Reset`, `ResetRefused`.
+The methods follow the order of the TLA+ model: admit a request, plan a step, apply the reports, and end a request.
+vLLM's hooks lead to these actions of the model:
+
+- `on_new_request`, `get_num_new_matched_tokens`: a lookup
+- `update_state_after_alloc`: `BeginGeneration`
+- `build_connector_meta`: `EndGeneration` of preempted requests, `SiblingLoads`, `EmitLoad`, `EmitStore`
+- `update_connector_output`: `ApplyCopied`, `ApplyAbandoned`, `ApplyReport`
+- `request_finished`: `EndGeneration`
+- `reset_cache`: `Reset`, `ResetRefused`
+
+A note such as "contract G7" names a behavior of vLLM that the code relies on. See `vllm_glue/vllm-contract.md`.
 """
 
 import itertools
@@ -73,7 +81,7 @@ SIBLING_LOADS = (
 
 
 class _Work(NamedTuple):
-    """The parts of a `StepPlan` that a quiet step lacks."""
+    """The fields of a `StepPlan` that `_find_work` fills. They are empty in a quiet step."""
 
     loads: Sequence[Job] = ()
     stores: Sequence[Job] = ()
@@ -86,7 +94,12 @@ _NO_WORK = _Work()
 
 
 class SchedulerSide(OldSchedulerCalls):
-    """Everything that runs in vLLM's EngineCore process. Only vLLM's cache comes later, through the `engine`."""
+    """Receives vLLM's scheduler hooks, and passes each on to the ledger and to the parts that make the decisions.
+
+    `Hits` decides what to load, `Saves` what to save, `ConfirmedBlocks` which KV can be trusted, and `Weights` when the
+    keys change. The constructor builds all parts. Only vLLM's KV cache comes later, through the `engine`. Only the
+    scheduler's thread may call the methods.
+    """
 
     def __init__(
         self,
@@ -122,7 +135,7 @@ class SchedulerSide(OldSchedulerCalls):
         self.tiers = store.tiers if store else ()
         self._clock = clock
         self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
-        """Kinds of jobs that are not made: by role, because a rank cannot run them any more, or after `CopyCheck`."""
+        """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or a failed `CopyCheck`."""
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions(requests=self._requests)
         self._arrivals = itertools.count()
@@ -194,7 +207,7 @@ class SchedulerSide(OldSchedulerCalls):
     # -- admit a request ---------------------------------------------------
 
     def _state(self, request: "Request") -> RequestState:
-        """For a hook that tells of a request. The next step must then look for work."""
+        """Find or create the request's state. A hook has mentioned the request, so the next step must look for work."""
         self._quiet_tokens = None
         state = self._requests.get(request)
         if state is None:
@@ -215,7 +228,7 @@ class SchedulerSide(OldSchedulerCalls):
                 self._hits.arrived(state.hit)
 
     def may_load(self, request: "Request") -> bool:
-        """Whether `match` may offer a hit. A miss under the old keys says nothing about new keys."""
+        """Whether `match` may offer a hit. An earlier miss does not count while the keys may be about to change."""
         state = None if self._weights.epochs.is_in_doubt else self._requests.get(request)
         with self._contained("lookups"):
             return Kind.LOAD not in self._never and self._hits.may_hit(request, state.hit if state else None)
@@ -251,7 +264,7 @@ class SchedulerSide(OldSchedulerCalls):
         return Offer(0, Reason.NO_ANSWER)
 
     def _waits_for_reserved(self, request: "Request") -> bool:
-        """Whether a request whose load failed does not fit beside the reserved blocks.
+        """Whether a request whose load has failed must wait, because it does not fit beside the blocks that abandoned loads hold.
 
         vLLM admits nobody behind a request that finds no room, but it passes over a request that is told to ask later.
         """
@@ -262,7 +275,10 @@ class SchedulerSide(OldSchedulerCalls):
         return True
 
     def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
-        """`AdmitCompute`, or `AdmitLoad` of so many tokens: any number up to the answer of `match`."""
+        """`AdmitCompute` or `AdmitLoad`: vLLM has allocated the request's blocks. Returns the load, if there is one.
+
+        `num_external_tokens` shall be loaded. That may be any number up to the answer of `match`.
+        """
         if num_external_tokens > 0:
             self.blocks.free_unread(request)
         state = self._state(request)
@@ -272,7 +288,7 @@ class SchedulerSide(OldSchedulerCalls):
         admission = self._admissions.current(request)
         if request.resumable and self._may_resume_wrongly(admission):
             self.confirmed.dropped_token(request)
-        # Nothing computed: a first admission, or one after a load of which nothing arrived (vLLM has freed its blocks).
+        # Without computed tokens, the request has new blocks: it is new, was preempted, or has loaded nothing.
         if request.num_computed_tokens == 0 or admission is None:
             admission = self._begin_generation(state)
             self.observer.begin_generation(request, self.blocks.table, num_external_tokens)
@@ -284,7 +300,7 @@ class SchedulerSide(OldSchedulerCalls):
         return load
 
     def _may_resume_wrongly(self, admission: Admission | None) -> bool:
-        """For a streaming-input session's next input (contract G37).
+        """Whether a streaming-input session may go on with KV that does not fit its tokens (contract G37).
 
         vLLM rewinds neither a draft nor a recurrent state. It also forgets which state the accepted draft tokens have left.
         """
@@ -343,9 +359,10 @@ class SchedulerSide(OldSchedulerCalls):
         self._quiet_tokens = None
 
     def _find_work(self, output: "SchedulerOutput") -> _Work:
-        """A preempted id ends its generation only if the generation is older than the preemption.
+        """Start new lookups, end the generations of preempted requests, and make this step's jobs.
 
-        After a reset, vLLM admits a request again in the same step that lists the request as preempted (contract G7).
+        A preempted id ends its generation only if the generation is older than the preemption. After a reset, vLLM
+        admits a request again in the same step that lists the request as preempted (contract G7).
         """
         self._engine.resume_admissions()  # only `match` stops them, and no step after `match` is quiet
         now = self._clock()
@@ -392,7 +409,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._ledger.sibling_loads()
 
     def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
-        """Nobody will tell of this step's output, so the step counts as computed. Returns the stores that may start."""
+        """Count the step as computed at once, because nobody will call `step_ended`. Returns the saves that may start."""
         self.confirmed.end_step(output)
         refused = self.confirmed.marks.take_verdicts().refused
         self._drop([job for job in stores if job.job_id in refused])
@@ -406,7 +423,7 @@ class SchedulerSide(OldSchedulerCalls):
         return tuple(chosen)
 
     def _drop(self, stores: Sequence[Job]) -> None:
-        """`RankDrop` in the name of every rank, for store jobs that no rank has heard of."""
+        """End saves that were never sent to the ranks, by making up each rank's `RankDrop` report."""
         for job in stores:
             self.blocks.stop_watching(job.job_id)
         ranks = tuple(range(self._plan.num_ranks))
@@ -427,9 +444,10 @@ class SchedulerSide(OldSchedulerCalls):
         return jobs
 
     def _not_saved(self, load: AcceptedLoad) -> frozenset[int]:
-        """For `Job.copy_up`. A save after a prefetch, or without a master, would copy KV blocks in vain.
+        """The positions that the ranks shall copy from a tier into the store's memory themselves (`Job.copy_up`).
 
-        With a secret, a save would pin the blocks while it encrypts them again.
+        A later save brings the other positions there. After a prefetch, or without a master, such a save would copy KV
+        blocks in vain. With a secret, it would pin the blocks while it encrypts them again.
         """
         has_memory = self._lookups is not None and self._lookups.memory_answers
         may_save = Kind.STORE not in self._never and self._saves.saves_prompt(load.request)
@@ -450,12 +468,12 @@ class SchedulerSide(OldSchedulerCalls):
             self._weights.step_ended(output)
 
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
-        """What vLLM hears of the loads of all connectors: request ids, and the blocks that have not arrived."""
+        """Note the results of all connectors' loads: request ids, and the blocks that did not arrive."""
         if finished or failed or bad_blocks:
             self.confirmed.loads_ended(finished, failed, bad_blocks)
 
     def compare_copies(self, samples: Sequence[Sample]) -> None:
-        """The ranks' samples of this step. If copies differ, the engine stores and loads nothing more."""
+        """Compare this step's samples from ranks with replicated KV. If they differ, the engine stops all saves and loads."""
         if not samples:
             return
         known_before = self._copy_check.difference
@@ -505,7 +523,10 @@ class SchedulerSide(OldSchedulerCalls):
             self._saves.order.released(released)
 
     def _reserve(self, word: Abandoned) -> None:
-        """vLLM frees the request's blocks only after this hook (contract L-06), so nobody can get the targets in between."""
+        """Keep the blocks of an abandoned load from being reused, because late bytes may still arrive in them.
+
+        vLLM frees the request's blocks only after this hook (contract L-06), so nobody can get them in between.
+        """
         failed = self._ledger.apply_abandoned(word)
         if failed is not None:
             self.blocks.pin([failed.job], whole=False)
@@ -541,7 +562,10 @@ class SchedulerSide(OldSchedulerCalls):
             self._forget(removed, self._clock(), removed)
 
     def _forget(self, hashes: Sequence[bytes], asked_at: float, gone: Sequence[bytes]) -> None:
-        """`Relearned`: the store lacks `gone`. The other hashes go too: a second check is cheap, a gap in a prefix is not."""
+        """`Relearned`: count `hashes` as not stored, so that they are saved again. The store certainly lacks those in `gone`.
+
+        The others are forgotten as a precaution: a second check is cheap, but a gap in a prefix ends its hit.
+        """
         self._ledger.forget_known(hashes)
         self.observer.forget(hashes, asked_at, gone)
 
@@ -561,7 +585,7 @@ class SchedulerSide(OldSchedulerCalls):
             self._saves.emit_handed(admission, states, self._clock())
 
     def receipt(self, request: "Request") -> dict[str, Any] | None:
-        """The parameters for the request's answer. Call this before `finished`."""
+        """The receipt that vLLM returns in the response's `kv_transfer_params`, if any. Call this before `finished`."""
         return self._upkeep.receipt(self._requests.get(request))
 
     def finished(self, request: "Request") -> None:
@@ -607,7 +631,7 @@ class SchedulerSide(OldSchedulerCalls):
         return not loading and not refused
 
     def _before_reset(self) -> None:
-        """Unlike `reset`, this also hears of a reset that spares the connector."""
+        """vLLM is about to reset its prefix cache. Unlike `reset`, this also runs if the caller does not reset the connector."""
         self._weights.hint()
         self._saves.release_windows()
 
@@ -619,7 +643,10 @@ class SchedulerSide(OldSchedulerCalls):
             self.reset_refused()
 
     def reset_refused(self) -> None:
-        """Trainers ignore a refusal. If no request has KV, only transfers have caused it, and they must not keep old KV alive."""
+        """vLLM has refused a reset. If only transfers were in its way, evict all cached blocks anyway.
+
+        Trainers ignore a refusal, so the transfers would otherwise keep KV of the old weights in the cache.
+        """
         if not any(request.num_computed_tokens for request in self._requests):
             self.blocks.evict_all()
 
@@ -652,7 +679,7 @@ class SchedulerSide(OldSchedulerCalls):
     # -- what vLLM and others ask ------------------------------------------
 
     def has_pending_block_frees(self) -> bool:
-        """`HasPendingBlockFrees`: while this holds vLLM waits, else `PreemptForSpace`."""
+        """`HasPendingBlockFrees`: whether saves will soon free blocks. vLLM then waits instead of `PreemptForSpace`."""
         blocks = self.blocks.pool.blocks
         return self._ledger.has_pending_frees(lambda b: int(blocks[b].ref_cnt), self._clock())
 
@@ -661,7 +688,10 @@ class SchedulerSide(OldSchedulerCalls):
         return self._ledger.has_open_jobs() and self.blocks.are_in_use()
 
     def has_open_jobs(self) -> bool:
-        """`HasPendingPushWork`: while this holds vLLM makes an `EmptyStep` even without requests."""
+        """`HasPendingPushWork`: whether the ranks owe an answer or must be told something.
+
+        While this holds, vLLM makes steps even without requests (`EmptyStep`).
+        """
         has_news = bool(self._saves.discard) or self._upkeep.has_uses or self._hits.prefetches.have_news
         return self._ledger.has_open_jobs() or has_news or self._copy_check.awaits_samples
 

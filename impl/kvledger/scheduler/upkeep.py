@@ -1,6 +1,7 @@
-"""What the scheduler side does beside the protocol: it keeps prefixes, ages objects, and accounts for requests.
+"""The scheduler side's housekeeping: it keeps prefixes, ages objects, and writes receipts and the request log.
 
-No answer depends on any of this. So an error in one part's work on a request becomes a fault, and the other parts go on.
+No model output depends on any of this. So an exception in one of these tasks becomes a recoverable error, and the other
+tasks go on.
 """
 
 from collections.abc import Callable, Sequence
@@ -35,12 +36,12 @@ if TYPE_CHECKING:
 
 
 class Store(NamedTuple):
-    """What lies behind the lookups. `read_space` asks the master how full its memory is."""
+    """What the scheduler side knows of the store and its tiers. `read_space` asks the master how full its memory is."""
 
     tiers: Sequence[WatchedTier] = ()
     read_space: Callable[[], Space | None] = lambda: None
     tells_of_space: bool = False
-    """Whether that answer shows when the store begins to lose objects."""
+    """Whether the answer of `read_space` shows when the store begins to lose objects."""
     prefetch_blocks: int = 0
     limiting_bytes: float = 0
     """For `SaveLimit`: the size of the memory at the engine's start, or 0 if no save shall be limited."""
@@ -49,7 +50,10 @@ class Store(NamedTuple):
 
 
 class Upkeep:
-    """Has one method for each event in a request's life. Without a `store`, it ages no objects and writes no record."""
+    """Passes each event of a request's life on to the housekeeping tasks, so that `SchedulerSide` need not know them.
+
+    Without a `store`, it ages no objects and writes no request log.
+    """
 
     has_work = False  # `take_uses` runs in quiet steps, too
 
@@ -95,12 +99,12 @@ class Upkeep:
             self._uses = Uses(context.ledger, context.keys.form, superseder, has_keepers=bool(tiers))
 
     def use_memory(self, read_space: Callable[[], Space | None]) -> None:
-        """Superseded states shall leave the store's memory before it is full."""
+        """Have superseded states removed from the store's memory before that memory is full."""
         if self.superseder is not None and self._client is not None:
             self.superseder.use_memory(self._client, read_space)
 
     def start_record(self, directory: Path, store: Store) -> None:
-        """For `kvledger explain` and `kvledger plan`."""
+        """Start the request log, which `kvledger explain` and `kvledger plan` read."""
         if self._record is not None:
             return
         context = self._context
@@ -142,7 +146,7 @@ class Upkeep:
                     self._note_first_hit(admission.state.turn, new.num_computed_tokens)
 
     def _note_first_hit(self, state: TurnState, tokens: int) -> None:
-        """This cannot wait for the request's end, because a long answer outlasts the lease of its hit."""
+        """Note the state at which the request resumes. At the request's end, the lease of that hit may have expired."""
         state.first_hit = tokens
         if self.superseder is not None and tokens:
             with self._in_uses:

@@ -1,4 +1,4 @@
-"""Follows what changes the KV of a running engine without a trace in the block hashes: weights, adapters and encoded media."""
+"""Watches what can change a running engine's KV without changing its block hashes: weights, adapters and encoded media."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 
 
 class Weights:
-    """Hears of calls to the ranks, resets and requests. `follow` then says whether the keys change.
+    """Notices when the model may have changed, so that KV of old weights is never saved or loaded under the current keys.
 
+    It is told of calls to the ranks, of resets and of requests. `follow` then says whether the keys change.
     `drop_lookups` is called when an adapter's blocks get new names.
     """
 
@@ -37,7 +38,7 @@ class Weights:
         self.start(Ranks(engine), engine.facts.adapters if engine.has_core else None)
 
     def start(self, ranks: Ranks, lora: "LoRAConfig | None") -> None:
-        """These ranks hold the weights that the namespace stands for."""
+        """Read the weights that the ranks have now, which are those of the namespace, and begin to watch them."""
         settings = self._context.settings
         self.ranks = ranks
         if not self._context.plan.groups:
@@ -76,7 +77,7 @@ class Weights:
         return True
 
     def _is_empty(self, method: object) -> bool:
-        """Only the answer no is kept, because a call may replace a method."""
+        """Whether this method of the workers does nothing. Only a no is cached, because a call may replace a method."""
         if not isinstance(method, str) or method in self._not_empty:
             return False
         if not self.ranks.is_empty(method):
@@ -107,9 +108,10 @@ class Weights:
                 self.adapters.may_be_dropped()
 
     def hint(self) -> None:
-        """vLLM resets its cache, or has woken up. A trainer may have written without a call, or may do so next.
+        """Suspect new weights, because vLLM resets its cache or has woken up. A trainer may write without a call, now or next.
 
-        A running server reads at once, because people time the first hit after a reset, and no trainer shares its process.
+        Usually the next request compares the weights. A running server compares them at once, because no trainer shares
+        its process, and the first hit after a reset shall not be slow.
         """
         if self.ranks.are_comparable and not (self.ranks.are_in_reach or self.ranks.are_paused()):
             self.epochs.hint(at_once=True)

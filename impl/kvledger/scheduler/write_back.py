@@ -30,18 +30,23 @@ JOBS_PER_CACHE = 64
 
 
 class _Demand(NamedTuple):
-    """The free blocks that the known requests will take."""
+    """How many free blocks the known requests will take. Write-back must not pin these blocks."""
 
     surely: int
+    """What the running prefills take before a new pin would end."""
     soon: int
-    """Both are taken before a new pin would end. `soon` includes waiting requests, which may hit or keep waiting."""
+    """The same with decoding and waiting requests, although a waiting request may hit or keep waiting."""
     reserved: int
     """No pin may take these. vLLM admits a waiting request only if all prompts fit."""
     in_all: int
 
 
 class WriteBack:
-    """`requests` are all that vLLM has, the oldest first. `wake` ends a run of quiet steps."""
+    """Defers the saves of running requests, and makes their jobs shortly before vLLM evicts the blocks.
+
+    The store then need not hold a second copy of the whole local prefix cache. `requests` are all that vLLM has, the
+    oldest first. `wake` makes the next step look for work.
+    """
 
     has_work = False  # it calls `wake` when the margin has to move on
 
@@ -105,7 +110,7 @@ class WriteBack:
         self._context.observer.defer(admission.request, indices, new_names, admission.origin.events)
 
     def forget(self) -> None:
-        """The keys have changed, or the cached blocks have lost their content."""
+        """Drop all deferred saves, because the keys have changed or the cached blocks have lost their content."""
         self._count(self.deferred.clear(), "cleared")
 
     def _allocated(self, block_ids: Sequence[int]) -> None:
@@ -200,7 +205,7 @@ class WriteBack:
         return [job for job, _ in self._pinning.values() if not hit.isdisjoint(job.block_ids)]
 
     def released(self, released: Sequence[Released]) -> None:
-        """The pool has got these blocks back."""
+        """The block pool has got these blocks back. Return those of write-back jobs to their old places in the free queue."""
         own = [one for one in released if self._pinning.pop(one.job_id, None)]
         if own:
             self.queue.put_back([block_id for one in own for block_id in one.block_ids])

@@ -1,4 +1,4 @@
-"""The wrapper of each tier: its health, deadlines, counters and watch. A bad tier costs only its own hits."""
+"""Guards all calls to a tier, so that a slow or broken tier costs only its own hits."""
 
 import contextlib
 import errno
@@ -20,7 +20,7 @@ from kvledger.settings.config import Settings
 from kvledger.tier import Answer, Rows, Stored, Tier
 
 WRITE_REST_S = 5.0
-"""After a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
+"""The pause after a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""
 LOOKUP_REST = 10
 """After a question that came too late, lookups pause for so many times the allowed silence."""
 SLOWEST_KEY_S = 0.002
@@ -32,7 +32,11 @@ Clock = Callable[[], float]
 
 
 class WatchedTier:
-    """Thread-safe. `rank` is the label of the counters."""
+    """Wraps a `Tier` with time limits, error handling and metrics, so that no tier needs its own.
+
+    A tier that loses its connection becomes unavailable. Calls then fail at once, and a thread, the *watch*, tries to
+    open the tier again. `rank` is the label of the metrics. This class is thread-safe.
+    """
 
     def __init__(
         self, tier: Tier, settings: Settings, faults: Faults, meter: Meter, rank: str = "", clock: Clock = running_time
@@ -63,7 +67,7 @@ class WatchedTier:
             return [f"{self.place} cannot be used now ({error}); this costs hits; repair that {self.tier.name}"]
 
     def open(self) -> list[str]:
-        """Does nothing after its first success. Raises OSError."""
+        """Open the tier, and return its warnings. After the first success, this only repeats the warnings. Raises OSError."""
         with self._opening, self._judged():
             return self._open() if self._warnings is None else self._warnings
 
@@ -78,7 +82,7 @@ class WatchedTier:
         self.tier.close(0.0 if self.health.is_away else timeout_s)
 
     def problem(self, *, writes: bool) -> state.Problem | None:
-        """What this process knows against the tier. Only a process that `writes` ever tries again to open the tier."""
+        """What this process knows to be wrong with the tier. Only a process that `writes` ever tries again to open the tier."""
         name = self.tier.name
         if not self.health.is_up(f"{name} lookup"):
             return state.of_tier(name, "unavailable")
@@ -96,7 +100,10 @@ class WatchedTier:
     # -- lookups, from one thread ----------------------------------------------
 
     def search(self, questions: Callable[[], None], worked: Callable[[], None]) -> None:
-        """Another thread runs `questions`, which call `has`. This waits as long as answers keep coming, and tells `worked`."""
+        """Run `questions`, which call `has`, on another thread, and wait for as long as answers keep coming fast enough.
+
+        `worked` is called during the wait, so that this time does not count against the lookups' time limit.
+        """
         kind = f"{self.tier.name} lookup"
         if not self.health.allow(kind):
             return
@@ -157,11 +164,11 @@ class WatchedTier:
             self._is_late(f"{self.operation} call silent", f"gave no answer within {limit_s:g} s (silence_timeout_s)")
 
     def rests(self) -> bool:
-        """Whether all upkeep pauses, after a failure."""
+        """Whether background work on this tier pauses, because the tier is unavailable or a write has failed recently."""
         return self.health.is_lost or self._writes.rests(f"{self.tier.name} write")
 
     def write(self, objects: Sequence[Stored], *, durable: bool) -> None:
-        """Raises OSError."""
+        """Write the objects that the tier lacks, and count them. Raises OSError."""
         begun = running_time()
         with self._judged():
             new = self.tier.write_new(objects, durable=durable)
@@ -170,7 +177,7 @@ class WatchedTier:
             self._count("write_file", [size for _, _, size in new], begun)
 
     def keep_up(self, work: Callable[[], bool | None]) -> bool | None:
-        """Do work that no request waits for, and return its result. None if the tier rests. An OSError begins such a rest."""
+        """Run background work on the tier, and return its result. None during a pause (`rests`), which an OSError begins."""
         try:
             if not self.rests():
                 self.open()
@@ -186,14 +193,14 @@ class WatchedTier:
         return None
 
     def reject(self, keys: Sequence[str], blocks: int) -> None:
-        """The objects of so many blocks have failed their check. The objects in other tiers stay."""
+        """Remove objects that have failed their check, and count so many blocks as damaged. Copies in other tiers stay."""
         if keys:
             meaning = f"an object in {self.place} was changed or cut off; it is deleted, and its block is computed"
             self._faults.record(f"{self.operation} wrong checksum", meaning, count=blocks)
             self.remove(keys)
 
     def remove(self, keys: Sequence[str], *, is_watch: bool = False) -> None:
-        """`OwesRemoval`: if the tier is away, the keys are removed before this process reads there again."""
+        """Remove these objects now, or if the tier is unavailable, before this process reads there again (`OwesRemoval`)."""
         for number, key in enumerate(keys):
             try:
                 with self._judged(is_watch=is_watch), self.silence.call():
@@ -211,10 +218,14 @@ class WatchedTier:
         for code, count in Counter("OK" if isinstance(one, int) else _name(one) for one in answers).items():
             self._meter.add(metrics.OBJECTS, count, self._rank, operation, code)
 
-    # -- a tier that is away ---------------------------------------------------
+    # -- a tier that is unavailable --------------------------------------------
 
     @contextlib.contextmanager
     def _judged(self, *, is_watch: bool = False) -> Iterator[None]:
+        """Guard a call to the tier: turn each error into an OSError, and note if it makes the tier unavailable.
+
+        While the tier is unavailable, only the watch gets through.
+        """
         if self.health.is_lost and not is_watch:
             raise ConnectionError("it is unavailable")
         try:
@@ -249,7 +260,7 @@ class WatchedTier:
             self.check()
 
     def check(self) -> None:
-        """One round of the watch. So no request waits for a trial."""
+        """Try once to bring an unavailable tier back. The watch does this, so that no request waits for the attempt."""
         with contextlib.suppress(OSError), self._opening, self._judged(is_watch=True):
             if self.health.is_lost and not (self.silence.threads() or self._ended.is_set()):
                 self._open()

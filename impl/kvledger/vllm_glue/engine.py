@@ -1,4 +1,4 @@
-"""The one object that stands for vLLM in the scheduler's process: its facts, its events, and what no hook can ask of it."""
+"""The scheduler side's view of vLLM, for all that vLLM's connector hooks do not offer."""
 
 import weakref
 from collections.abc import Callable, Collection, Sequence
@@ -24,7 +24,10 @@ UNTOLD = "default"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Facts:
-    """What does not change while the engine serves. The defaults allow nothing that needs a promise of vLLM."""
+    """The properties of a vLLM engine that kvledger's decisions depend on. They do not change while the engine serves.
+
+    The defaults are cautious: they enable nothing that needs a guarantee from vLLM.
+    """
 
     kv_role: str | None = "kv_both"
     ranks: int = 1
@@ -32,9 +35,9 @@ class Facts:
     step_tokens: int = 8192
     is_by_priority: bool = False
     has_one_stage: bool = False
-    """A pipeline stage may copy a request's state several steps later, and no schedule shows that (contract H-25)."""
+    """No pipeline parallelism. A stage may copy a request's state steps later, and no schedule shows that (contract H-25)."""
     steps_alone: bool = False
-    """With data parallelism, engines that share experts must step together."""
+    """No data parallelism, under which engines that share experts must step together."""
     has_prefix_cache: bool = True
     retention_interval: int | None = 0
     """`--prefix-cache-retention-interval`: a window is kept after each multiple of so many tokens. None means everywhere."""
@@ -75,9 +78,13 @@ class Facts:
 
 
 class Engine:
-    """`core` is vLLM's EngineCore, or None if a program runs the scheduler or the hooks by itself.
+    """Stands for vLLM in the scheduler's process, so that the scheduler side need not know vLLM's internals.
 
-    The references to the core and the scheduler are weak, because a cycle would keep the model in memory after the engine's end.
+    It has the engine's `facts`, sends vLLM's `Events` to the scheduler side, and reaches vLLM's queue and ranks. `core`
+    is vLLM's EngineCore, or None if a program runs the scheduler or the hooks by itself.
+
+    The references to the core and the scheduler are weak, because a cycle would keep the model in memory after the
+    engine's end.
     """
 
     _events: Events
@@ -96,7 +103,7 @@ class Engine:
     # -- events ------------------------------------------------------------
 
     def listen(self, events: Events) -> None:
-        """The scheduler side's constructor calls this. The events of the pool and of steps begin with `bind_pool` and `bind`."""
+        """Send vLLM's events to these receivers. The events of the pool begin with `bind_pool`, and those of steps with `bind`."""
         self._events = events
         if (core := self._core()) is not None:
             patches.listen(core.model_executor, patches.on_rank_call, events)
@@ -113,7 +120,7 @@ class Engine:
             patches.listen(pool, patches.on_touch, queue)
 
     def bind(self, manager: "KVCacheManager", connector: object) -> None:
-        """vLLM's scheduler makes its cache after its connector, and then calls this."""
+        """Take vLLM's cache manager and scheduler, and complete the `facts`. vLLM makes its cache only after its connector."""
         from vllm.v1.core.sched.scheduler import Scheduler
 
         self._manager = manager
@@ -131,7 +138,7 @@ class Engine:
         )
 
     def reports_arrived(self) -> None:
-        """Without vLLM's scheduler, the ranks' reports are the only sign that a step has ended."""
+        """End the oldest step if a program calls the hooks itself. The ranks' reports are then the only sign of a step's end."""
         if self._scheduler is None:
             self._events.step_ended(None)
 
@@ -144,7 +151,10 @@ class Engine:
         return int(places - len(scheduler.running) - scheduler.num_waiting_for_streaming_input)
 
     def stop_admissions(self) -> None:
-        """A hook can only tell one request to ask later. vLLM then goes on through its whole queue, in each step."""
+        """Let vLLM find no blocks for waiting requests until `resume_admissions`, so that it stops going through its queue.
+
+        A hook could only tell one request to ask later, and vLLM would then try all others, in each step.
+        """
         if not isinstance(self._manager.allocate_slots, StoppedQueue):
             self._stopped_queue = StoppedQueue(self._manager)
 
@@ -182,7 +192,7 @@ class Engine:
         return answers
 
     def report_while_idle(self, last_event: Callable[[], object]) -> IdleReports | None:
-        """None for an engine inside the calling program, which runs only when the program calls it."""
+        """Start sending metrics while the engine is idle. None for an engine inside a program, which has no idle loop."""
         if not self.has_own_process:
             return None
         reports = IdleReports(self._core(), last_event)
@@ -190,7 +200,7 @@ class Engine:
         return reports
 
     def is_paused(self) -> bool:
-        """A pause and a sleep stop the scheduler before they reset the caches (contract G16)."""
+        """Whether vLLM's scheduler is paused. A pause and a sleep stop it before they reset the caches (contract G16)."""
         return bool(self._core().is_scheduler_paused())
 
     def are_weights_asleep(self) -> bool:

@@ -14,7 +14,11 @@ if TYPE_CHECKING:
 
 
 class FreeQueue:
-    """`on_allocation` hears which blocks get a new owner. No method needs more time with a longer queue."""
+    """Write-back's view of vLLM's free queue: it shows which blocks vLLM evicts next, and keeps their places during a save.
+
+    A block is *lent* while a write-back job pins it. `on_allocation` is called with the blocks that get a new owner. No
+    method needs more time with a longer queue.
+    """
 
     pool: "BlockPool"
     """`Engine` sets this when vLLM binds its pool."""
@@ -39,10 +43,10 @@ class FreeQueue:
                 self.front.pop(block.block_id, None)
 
     def hashed(self, request: "Request", block_ids: Sequence[int], end: int) -> None:
-        """Only blocks in use get hashes."""
+        """Nothing to do: only blocks in use get hashes."""
 
     def moved(self, source: int, target: int) -> None:
-        """The same holds here."""
+        """Nothing to do: a hash moves only between blocks in use."""
 
     # -- the scheduler side ------------------------------------------------
 
@@ -84,7 +88,7 @@ class FreeQueue:
         self._insert_after(self._before_cached(), neighbors)
 
     def _before_cached(self) -> Any:
-        """vLLM puts blocks without a hash first, because their reuse costs no hit."""
+        """The last entry before the cached blocks. vLLM puts blocks without a hash first, because their reuse costs no hit."""
         queue = self.pool.free_block_queue
         last = queue.fake_free_list_head
         for block in queue.iter_blocks_after(None):
@@ -94,7 +98,7 @@ class FreeQueue:
         return last
 
     def _insert_after(self, before: Any, newest_first: Sequence[Any]) -> None:
-        """vLLM's queue can add blocks only at its two ends."""
+        """Link these blocks into the middle of the queue. vLLM's own methods can add blocks only at its two ends."""
         for block in newest_first:
             after = before.next_free_block
             block.prev_free_block, block.next_free_block = before, after

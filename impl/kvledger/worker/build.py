@@ -1,4 +1,4 @@
-"""Builds a rank's side from vLLM's configuration, and refuses what its transfers cannot do."""
+"""Builds a rank's side from vLLM's configuration, and refuses set-ups in which its transfers would not be safe."""
 
 import logging
 import os
@@ -53,7 +53,7 @@ def make_rank_side(
     attachment: LocalStore | None,
     self_tests: bool,
 ) -> RankSide:
-    """The side of this process's rank. Rank 0 tests the store for its engine.
+    """Join the store, and build the side of this process's rank. Rank 0 also tests the store for its engine.
 
     Raises:
         StoreError: the client cannot join the store, or the store does not keep what it is given (`self_test`).
@@ -131,7 +131,7 @@ def register_caches(
 def share_memory(
     attachment: LocalStore | None, settings: Settings, client: StoreClient, rank: int
 ) -> SharedMemory | None:
-    """The rank's fast path. Without it, one line says why."""
+    """The rank's shared memory with the store of its host. If the settings rule that out, log why and return None."""
     if not settings.shared_memory:
         return None
     if settings.protocol != "tcp":
@@ -152,7 +152,10 @@ def share_memory(
 def make_placement(
     attachment: LocalStore | None, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None
 ) -> Placement | None:
-    """None where there is nothing to choose: the owners of the local store end together."""
+    """The object that chooses a storage node for each save, or None if there is nothing to choose.
+
+    The storage nodes of a local store all end together, so a choice among them would protect no hit.
+    """
     if attachment is not None or settings.preferred_segment or settings.master_http == "off":
         return None
     if address := http_address(settings):
@@ -163,8 +166,10 @@ def make_placement(
 
 
 def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bool) -> None:
-    """Sleep mode puts other memory at the addresses of the KV cache. Direct transfers would go on with the memory that was
-    registered, and store what lies there, unless vLLM `tells` connectors of it (0.33 on).
+    """Refuse direct transfers with sleep mode, unless vLLM `tells` connectors of a sleep (0.33 on).
+
+    Sleep mode puts other memory at the addresses of the KV cache. Direct transfers would go on with the memory that was
+    registered, and save whatever lies there.
 
     Raises:
         ConfigError: direct transfers with sleep mode, and a vLLM that says nothing.
@@ -179,7 +184,7 @@ def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bo
 
 
 def check_allocator(protocol: str, device_type: str, *, cumem: bool) -> None:
-    """For direct transfers: a network card keeps using the pages that were registered, also after PyTorch has remapped them.
+    """Refuse direct transfers if PyTorch may remap the KV cache. A network card would keep using the old pages.
 
     This replaces vLLM's own check, which refuses any connector. vLLM's `cumem` allocator does not use expandable segments.
 

@@ -1,4 +1,4 @@
-"""What a rank has before vLLM allocates the KV cache, and how these parts and that cache make the rank's threads."""
+"""Builds a rank's transfer threads in two steps, because vLLM allocates the KV cache only after it has built the connector."""
 
 import logging
 from collections import deque
@@ -51,7 +51,11 @@ KvCaches = Mapping[int, Mapping[str, torch.Tensor]]
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class RankParts:
-    """What a rank's hooks share with its threads. `ranks` is the number of ranks that share this host's memory."""
+    """The objects that a rank's hooks share with its threads, such as the store client and the rank's ledger.
+
+    They exist from the start. `make_threads` adds the KV cache, and builds the threads. `ranks` is the number of ranks
+    that share this host's memory.
+    """
 
     settings: Settings
     rank: int
@@ -98,7 +102,7 @@ class RankParts:
         fence_of: Callable[[int], Fence],
         is_loading: Callable[[], bool],
     ) -> TransferThreads:
-        """The threads have their registered memory, but are not started yet."""
+        """Build the threads for this KV cache, and register their memory. The caller starts them."""
         objects = self._objects(self._layouts(kv_caches, num_blocks), floats)
         context = self._context(objects)
         row_bytes = objects.largest.object_bytes + objects.bytes_beside_kv

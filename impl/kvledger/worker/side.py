@@ -1,7 +1,11 @@
-"""The rank side of the connector, behind vLLM's worker hooks. Knows jobs, never requests.
+"""The half of the connector that runs in each rank. It runs the jobs that the scheduler side has planned, and reports them.
 
-Hook → action: `bind` (jobs told; held stores start or are dropped), `start_loads` → `RankAccept` for loads, `submit_stores` →
-`RankAccept` for stores, which are held with their compute fence, `collect` → `TakeReports`.
+A rank knows jobs, but no requests. In each step, vLLM's worker hooks call these methods:
+
+- `bind` receives the step's plan, and starts or drops the saves that were held for their verdict.
+- `start_loads` queues the loads (`RankAccept`), unless `bind` has done so.
+- `submit_stores` gives each save a fence, which opens when the GPU has computed the step, and holds it (`RankAccept`).
+- `collect` hands out the results (`TakeReports`).
 """
 
 import logging
@@ -39,7 +43,7 @@ it waits for, and each takes the interpreter away from the transfer's thread. A 
 
 @dataclass(slots=True)
 class StepResults:
-    """What one rank has to tell since the last `RankSide.collect`. Everything is told exactly once."""
+    """What has happened on one rank since the last `RankSide.collect`. Each item is handed out exactly once."""
 
     # For vLLM.
     finished_loads: set[str] = field(default_factory=set)
@@ -64,7 +68,7 @@ class StepResults:
     samples: list[Sample] = field(default_factory=list)
     """The samples that the scheduler side has asked for."""
     nan_blocks: list[tuple[int, int]] = field(default_factory=list)
-    """Each save that has found NaN, and the block's position. This leaves no later than the word that releases the block."""
+    """Each save that has found NaN, and the block's position. This is sent no later than the block's release."""
 
     @property
     def concern_the_scheduler_side(self) -> bool:
@@ -73,7 +77,7 @@ class StepResults:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankFigures(RankSnapshot):
-    """The ledger's figures, and what went wrong so far."""
+    """A rank's job counts, errors and thread states at one moment, for metrics and tests."""
 
     faults: dict[str, int]
     """Occurrences by kind; codes by object. Each failed job raises one kind at least."""
@@ -86,7 +90,11 @@ class RankFigures(RankSnapshot):
 
 
 class RankSide:
-    """One rank: its ledger, its threads, its view of the KV cache. Hooks come from one thread (vLLM's worker loop)."""
+    """Receives vLLM's worker hooks in one rank, and passes the jobs of each step to the rank's transfer threads.
+
+    Every job that it receives gets exactly one report, even if the job is dropped or its call to the store hangs. Only
+    vLLM's worker thread may call the hooks.
+    """
 
     def __init__(self, parts: RankParts) -> None:
         self.parts = parts
@@ -181,8 +189,9 @@ class RankSide:
     # -- one step ----------------------------------------------------------
 
     def bind(self, plan: StepPlan) -> None:
-        """A step's jobs are told (vLLM hook `bind_connector_metadata`); `RankDrop` of those of an earlier step that were
-        never submitted.
+        """Receive a step's plan (vLLM hook `bind_connector_metadata`).
+
+        Jobs of an earlier step that were never submitted are dropped first (`RankDrop`).
 
         Raises:
             SetupError: the scheduler side names objects in another namespace than this rank.
@@ -215,7 +224,10 @@ class RankSide:
             self._accept(Kind.LOAD)
 
     def _tell(self, plan: StepPlan) -> None:
-        """A numbered step needs its fence even without jobs, because an early load of the next step waits for it."""
+        """Note the plan's jobs until they are submitted, and record the fence that its loads wait for.
+
+        A numbered step needs its fence even without jobs, because an early load of the next step waits for it.
+        """
         for job in plan.jobs:
             self._told[job.job_id] = job
             self._unreported.add(job.job_id)
@@ -257,7 +269,10 @@ class RankSide:
             self._results.samples.append(Sample(group, self._rank, layers))
 
     def _sample(self, group: int, block_id: int) -> tuple[LayerSample, ...]:
-        """This waits for the device, twice for each group. The block needs no pin, because no later step has begun."""
+        """Read a sample of a block for `CopyCheck`. This waits for the device, twice for each group.
+
+        The block needs no pin, because no later step has begun.
+        """
         with self._faults.contained("sampling a block"):
             self._record_fence().wait(self._settings.transfer_timeout_s)
             return take_sample(self._threads.layouts[group].layers, block_id, self.parts.states)
@@ -313,7 +328,7 @@ class RankSide:
             self._faults.record("given up", f"a call to the store has not ended within {bound:g} s", count=count)
 
     def _drop_told(self, why: str) -> None:
-        """`RankDrop` of jobs told but never submitted (a step whose hook was skipped, a forward that raised)."""
+        """`RankDrop` for the jobs that were received but never submitted, because a hook was skipped or the forward raised."""
         self._drop(self._told.values(), why)
         self._told = {}
 
@@ -355,7 +370,7 @@ class RankSide:
         return results
 
     def _tell_ended(self, report: Report) -> None:
-        """A load that vLLM waits for has ended."""
+        """Add the end of a load to the results for vLLM."""
         load, _ = self._loads.pop(report.job_id)
         self._load_ended_at = real_time()
         self.parts.locations.close(load.job_id)
@@ -396,7 +411,11 @@ class RankSide:
         return abandoned
 
     def _tell_abandoned(self, load: Job) -> None:
-        """`RankAbandon`. Name the request, not its blocks: only then vLLM computes into other blocks (contract L-06)."""
+        """`RankAbandon`: tell vLLM that a direct load has failed, although bytes may still arrive in its blocks.
+
+        The failure names the request and not its blocks, because only then does vLLM compute into other blocks
+        (contract L-06).
+        """
         del self._loads[load.job_id]
         self.parts.load_times.close(load.job_id)
         self.parts.locations.close(load.job_id)
@@ -414,7 +433,7 @@ class RankSide:
     # -- end ---------------------------------------------------------------
 
     def view(self) -> RankView:
-        """The rank's ledger in the model's words; a copy."""
+        """A copy of the rank's ledger, in the form that tests compare with the model."""
         return self._ledger.view()
 
     def snapshot(self) -> RankFigures:
@@ -471,9 +490,9 @@ class RankSide:
         return self._ledger.wait_idle(timeout_s)
 
     def close(self) -> None:
-        """Report what is queued, end the threads, close the client. Idempotent.
+        """Drop the queued jobs, end the threads, and close the client. A second call does nothing.
 
-        Bounded by `shutdown_timeout_s` and by what vLLM grants, whatever hangs: see `shutdown_budget_s`.
+        Whatever hangs, this returns within `shutdown_timeout_s` and the time that vLLM grants (`shutdown_budget_s`).
         """
         if self._closed:
             return

@@ -1,4 +1,7 @@
-"""Asks the tiers for the blocks that the store's memory lacks. A tier that fails has misses, and other hits go on."""
+"""Asks the tiers below the store's memory for the blocks that the memory lacks.
+
+If a tier fails, its blocks count as misses, and the hits from other tiers go on.
+"""
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
@@ -12,13 +15,16 @@ from kvledger.tiers.watched import WatchedTier
 Search = Generator[list[str], list[bool], Sequence[int]]
 """Yields keys, and is told which the tier has. Returns the numbers of the query's blocks that the tier completes."""
 SAMPLED_FROM = 64
-"""Blocks of one question. A distant tier is asked for only one shard of each, if all these objects are there."""
+"""From so many blocks on, a distant tier is asked for only one shard of each block, if it has all of those shards."""
 
 
 def ask_tiers(
     tiers: Sequence[WatchedTier], space: KeySpace, queries: Sequence[KeyQuery], worked: Callable[[], None]
 ) -> None:
-    """The tiers take turns until each has seen the first gap, because a prompt may change between tiers several times."""
+    """Add what the tiers have to each query's answer.
+
+    The tiers take turns until none can fill the first gap, because a prompt's blocks may alternate between tiers.
+    """
     unasked = len(tiers)
     for watched in cycle(tiers):
         gaps = [one for one in queries if one.leading < len(one.names) and watched.tier not in one.lookup.left_out]
@@ -36,7 +42,7 @@ def ask_tiers(
 def _find(
     watched: WatchedTier, space: KeySpace, gaps: Sequence[KeyQuery], found: dict[KeyQuery, Sequence[int]]
 ) -> None:
-    """All searches take their steps together, so they share the round trips."""
+    """Search one tier for all these queries. The searches advance together, so they share the round trips."""
     searches = {query: _search(watched.tier, space, query) for query in gaps}
     asked = {query: next(search) for query, search in searches.items()}
     while asked:
@@ -50,7 +56,7 @@ def _find(
 
 
 def _search(tier: Tier, space: KeySpace, query: KeyQuery) -> Search:
-    """A hit ends at its first missing block, so a miss costs one question."""
+    """Find the blocks that the tier adds to one query. A hit ends at its first missing block, so a miss costs one question."""
     keys = query.keys(space)
     count = len(query.names)
     scans = query.lookup.scanning

@@ -29,7 +29,10 @@ if TYPE_CHECKING:
 
 
 class Offer(NamedTuple):
-    """The tokens that the store adds to vLLM's own hit, and why it adds no more. None means "ask again later"."""
+    """The answer to vLLM's question for a hit: the tokens that the store adds to the local hit, and why it adds no more.
+
+    `tokens` is None if vLLM shall ask again later.
+    """
 
     tokens: int | None
     reason: Reason
@@ -88,10 +91,13 @@ def _is_prefilled_elsewhere(request: "Request") -> bool:
 
 
 class Hits:
-    """Offers hits to vLLM. For each request the scheduler side calls `arrived`, `match`, `accept` and `ended`.
+    """Answers vLLM's question how many tokens of a request can be loaded, and turns an accepted hit into a load.
 
-    Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count `names` as
-    not stored, so that it saves them again; the store certainly lacked `gone`.
+    It offers what the request's lookup has found, unless a load would be slower than computing or the request must wait
+    for an earlier one. For each request the scheduler side calls `arrived`, `match`, `accept` and `ended`.
+
+    Without `lookups`, the engine offers no hits. `forget(names, asked_at, gone)` tells the scheduler side to count
+    `names` as not stored, so that it saves them again; the store certainly lacked `gone`.
     """
 
     def __init__(
@@ -139,7 +145,10 @@ class Hits:
             self.prefetches.waits(state)
 
     def may_hit(self, request: "Request", state: HitState | None = None) -> bool:
-        """With `--max-num-inflight-kv-loads`, a miss in vLLM's queue of loads would hold back all hits behind it."""
+        """False if the request is known to load nothing.
+
+        With `--max-num-inflight-kv-loads`, a miss in vLLM's queue of loads would hold back all hits behind it.
+        """
         if self._asked is None or self._asked.obstacle(request) is not None:
             return False
         return state is None or not self._asked.is_miss(state)
@@ -170,7 +179,10 @@ class Hits:
             self._meter.add(metrics.LOOKUP_TOKENS, min(computed, asked.declined_tokens(self._plan)), "declined")
 
     def recheck(self, request: "Request", num_computed_tokens: int) -> None:
-        """The request gets no lookup, but shall save what the store has lost. A request whose load failed had its lookup."""
+        """For a request without a lookup, ask whether the store still has its blocks, so that lost blocks are saved again.
+
+        A request whose load has failed is skipped, because it has had its lookup.
+        """
         if self._asked is not None and self._ledger.may_hit(request.request_id):
             self._asked.recheck_prompt(request, num_computed_tokens)
             self._hear_rechecks(self._asked)
@@ -301,7 +313,7 @@ class Hits:
         return limit is None or self._ledger.loads_in_flight() + accepted < limit
 
     def _cost(self, tier: Tier | None) -> LoadCost:
-        """Each tier is judged alone, so that a slow disk does not stop the hits from memory."""
+        """The measured load times of this tier. Each tier has its own, so that a slow disk does not stop the hits from memory."""
         if tier not in self._costs:
             self._costs[tier] = LoadCost(self._token_s, SLOW_DISK if tier and tier.is_disk else SLOW_STORE)
         return self._costs[tier]
@@ -372,7 +384,7 @@ class Hits:
         state.prefetched_since = None
 
     def _begin(self, load: AcceptedLoad, prefetched_since: float | None) -> None:
-        """Only the memory counts as fast before its first load."""
+        """Estimate when the load will end, for `Overtaking`. Only the store's memory counts as fast before its first load."""
         now = self._clock()
         tier = _slowest(load.places)
         self._cost(tier).begin(load.tokens, now, was_prefetched=load.was_prefetched)

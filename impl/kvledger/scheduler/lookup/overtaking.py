@@ -1,8 +1,9 @@
-"""Keeps vLLM's order of requests, although vLLM passes over each request that loads or is told to ask later.
+"""Keeps later requests from overtaking a request that waits for its lookup or its load.
 
-The requests behind such a request would take its place in the batch, its KV blocks, and the tokens of the next steps. So the
-queue stops for one step at the first request that would do so. The model allows an admission to wait at any time (`MayIdle`);
-here each wait has a limit.
+vLLM skips each request that loads or is told to ask later. The requests behind it would then take its *place*, which is
+one of the batch's `max_num_seqs`, its KV blocks, and the tokens of the next steps. So the queue stops for one step at
+the first request that would do so. The model allows an admission to wait at any time (`MayIdle`); here each wait has a
+limit.
 """
 
 import math
@@ -21,7 +22,7 @@ WAIT_SHARE = 1 / 3
 
 
 class Room(NamedTuple):
-    """What vLLM can still give to waiting requests."""
+    """The places in the batch and the KV blocks that vLLM can still give to waiting requests."""
 
     places: float = math.inf
     blocks: float = math.inf
@@ -30,6 +31,8 @@ class Room(NamedTuple):
 
 
 class _Hit(NamedTuple):
+    """A request that is loading or has just loaded, and that later requests may have to wait for."""
+
     due: Moment
     """The time at which its load should end, and the step in which the load began."""
     tokens_to_compute: int
@@ -39,9 +42,10 @@ class _Hit(NamedTuple):
 
 
 class Overtaking:
-    """`token_s` gives the engine's time for one prompt token. `limit_s` is the setting `hit_wait_s`.
+    """Remembers the requests that vLLM has skipped, and says whether the next request must wait for them.
 
     vLLM asks in the order of its queue, so each request that has waited in this step is ahead of the next request.
+    `token_s` gives the engine's time for one prompt token. `limit_s` is the setting `hit_wait_s`.
     """
 
     def __init__(
@@ -132,9 +136,10 @@ class Overtaking:
         return kept >= free
 
     def may_load_without_place(self, blocks: int) -> bool:
-        """A place stays empty during a load, unless the hit has loaded before. vLLM then gives it the next free place.
+        """Whether a hit that takes so many blocks may begin to load before it has a place in the batch.
 
-        That keeps the order if all earlier requests load from the memory, because a rank takes these loads in turn.
+        Otherwise its place would stay empty during the load. vLLM gives a loaded hit the next free place. That keeps
+        the order if all earlier requests load from the memory, because a rank takes these loads in turn.
         """
         if self._behind_lookups or self._behind_loads or blocks > self.room().spare_blocks:
             return False
@@ -164,7 +169,7 @@ class Overtaking:
         return True
 
     def _passes(self, held: HitState, tokens_to_compute: int) -> bool:
-        """Later requests may use the wait, as long as all of them together are short."""
+        """Whether a request may pass the `held` request. Later requests may, as long as all of them together are short."""
         if self._is_long(held.passed_by + tokens_to_compute):
             return False
         held.passed_by += tokens_to_compute
@@ -177,7 +182,10 @@ class Overtaking:
         return bool(self._behind_loads) and blocks + sum(self._behind_loads.values()) > self.room().blocks
 
     def _yields_to_hit(self, state: HitState, tokens_to_compute: int) -> bool:
-        """A long prefill takes all tokens of each step, so a hit that has loaded meanwhile would wait for all of it."""
+        """Whether this is a long prefill that must wait for an earlier hit.
+
+        A long prefill takes all tokens of each step, so a hit that has loaded meanwhile would wait for all of it.
+        """
         if not (self._limit_s and (self._loading or self._first_steps) and self._is_long(tokens_to_compute)):
             return False
         if state.yields_since is not None and self._is_over(state.yields_since):
@@ -204,6 +212,10 @@ class Overtaking:
         return Moment(self._clock(), self._step)
 
     def _is_over(self, since: Moment) -> bool:
-        """Even an instant load is reported only behind the steps in flight, and those steps may be long."""
+        """Whether a wait that began at `since` has reached its limit.
+
+        It lasts at least until the steps in flight have ended, because even an instant load is reported only after
+        them.
+        """
         could_report = self._step > since.step + self._engine.facts.steps_in_flight + 1
         return could_report and self._clock() >= since.seconds + self._limit_s

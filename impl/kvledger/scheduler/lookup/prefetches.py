@@ -19,13 +19,19 @@ MOST_REQUESTS = 64
 
 @dataclass(slots=True)
 class _WaitingHit:
+    """The finished lookup of a waiting request. The ranks know its prefetch by `number`."""
+
     number: int
     lookup: Lookup
     use: Use | None = None
 
 
 class WaitingHits:
-    """`is_loading` says whether some request loads the block with this name."""
+    """Follows the hits of the requests in vLLM's queue, and tells the ranks which of them to prefetch.
+
+    A hit from a slow tier is then read while its request waits anyway. `is_loading` says whether some request is
+    already loading the block with this name.
+    """
 
     def __init__(self, is_loading: Callable[[bytes], bool], most_blocks: int = 0) -> None:
         self.most_blocks = most_blocks

@@ -1,8 +1,8 @@
 """Starts a lookup for each waiting request, and keeps the answer until vLLM admits the request.
 
-A lookup starts at its request's arrival only for the sake of a prefetch.
-Otherwise the lookups of all new requests start together, when vLLM first asks for a hit or at the end of the step. So a burst
-wakes the lookup thread once, and most answers are ready when vLLM asks for them.
+The lookups of all new requests start together, when vLLM first asks for a hit or at the end of the step. So a burst
+wakes the lookup thread once, and most answers are ready when vLLM asks for them. A lookup starts at its request's
+arrival only if that lets a prefetch begin earlier.
 
 vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
 ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
@@ -37,7 +37,7 @@ LATE_PROBES, PROBE_PAUSE_S = 3, 10.0
 
 
 class RequestLookups:
-    """Keeps one lookup for each waiting request.
+    """Keeps one lookup for each waiting request, and replaces it when its answer is outdated.
 
     In one step, the scheduler's thread waits only for a limited time for all lookups together: the step's *allowance*.
     """
@@ -115,14 +115,17 @@ class RequestLookups:
         return self._plan.longest_hit(min(request.num_tokens - left, known))
 
     def recheck_prompt(self, request: "Request", local_tokens: int) -> None:
-        """Without a lookup, only a recheck notices a loss behind vLLM's own hit. Each of the two ends has its own window."""
+        """Ask whether the store still has the blocks of a request that gets no lookup.
+
+        The local hit and the whole prompt are rechecked separately, because each needs its own sliding window.
+        """
         most = min(self._longest_hit(request), self._options.of(request).most_stored)
         if (names := self._names.of(request)) is not None:
             self.rechecks.ask(names, self._plan.hit(min(local_tokens, most)))
             self.rechecks.ask(names, self._plan.hit(most))
 
     def recheck_tail(self, request: "Request") -> None:
-        """vLLM tells only after the admission that its own hit ends within a block."""
+        """Recheck the end of a local hit that ends within a block. vLLM tells of such an end only after the admission."""
         end = request.num_computed_tokens
         most = min(self._longest_hit(request), self._options.of(request).most_stored)
         has_tail = self._plan.floor(end) < end <= most and not end % self._plan.hit_unit
@@ -175,13 +178,16 @@ class RequestLookups:
         return found
 
     def _probe_pays(self, missed: bytes) -> bool:
-        """A slow store would delay each admission. It is asked only for a block that this engine has saved itself."""
+        """Whether to probe for this block. A slow store would delay each admission, so it gets only probes for known blocks."""
         late = self._late_probes
         is_slow = len(late) == LATE_PROBES and self._clock() < late[-1] + PROBE_PAUSE_S
         return not is_slow or bool(self._ledger.known_among([missed]))
 
     def _answer(self, asked: PendingLookup) -> int | None:
-        """Only one step waits for a lookup. The lookup of a long hit takes many steps, and must not slow them all down."""
+        """The number of blocks found, or None if the lookup is still open.
+
+        Only one step waits for a lookup. The lookup of a long hit takes many steps, and must not slow them all down.
+        """
         if asked.was_awaited and not self._is_patient:
             return self._lookups.result(asked.lookup, 0.0)
         asked.was_awaited = self._wait_allowance_s > 0
@@ -255,7 +261,7 @@ class RequestLookups:
         return asked
 
     def _end(self, state: HitState) -> None:
-        """A lookup that nobody needs would delay all lookups behind it."""
+        """Drop the request's lookup. If it went on, it would delay all lookups behind it."""
         asked = state.lookup
         state.lookup = None
         self._asking.discard(state)

@@ -1,4 +1,7 @@
-"""Finds the very token at which a prompt leaves the recent prompts. Ids can show only its block."""
+"""Finds the first token at which a prompt differs from recent prompts.
+
+The request log has only ids of whole blocks, which could show no more than the block of that token.
+"""
 
 from bisect import bisect
 from itertools import compress, count
@@ -8,14 +11,21 @@ MOST_BLOCKS = 256
 
 
 class Forks:
-    """Keeps the first missed block of recent requests, in memory only."""
+    """Remembers the tokens of each recent request's first missed block, to compare later requests with them.
+
+    These tokens stay in memory, and never reach the request log.
+    """
 
     def __init__(self) -> None:
         self._blocks: list[tuple[bytes, list[int]]] = []
         """Sorted, so the most similar block is a neighbour."""
 
     def first_difference(self, parent: bytes, block: list[int]) -> int | None:
-        """`parent` names all that stands before the block. None if no recent request had other tokens there."""
+        """The index of the first token in `block` that no recent request shares, and remember the block.
+
+        Only blocks with the same `parent` are compared, which names all that stands before the block. Returns None if
+        there is no such block, or if one of them has all these tokens.
+        """
         if len(self._blocks) >= MOST_BLOCKS:
             self._blocks.clear()
         index = bisect(self._blocks, (parent, block))

@@ -1,4 +1,4 @@
-"""The trailer behind an object's KV. The trailer proves that the store returned the right object, unchanged.
+"""Writes and checks the *trailer* after an object's KV, which proves that the store returned the right object, unchanged.
 
 Format 2 has 16 bytes for each part of the object that an engine of another tensor parallel size may read alone (a head):
 - the *tag*: XXH3-64 of the block's key, seeded with the number of the part within the whole block;
@@ -23,11 +23,15 @@ from kvledger.worker.memory.compression import Row
 
 ALL_BITS = (1 << 64) - 1
 ENTRY_BYTES = 16
-"""Of a trailer, for one part. This size also keeps staging rows aligned for copies in wide words."""
+"""The size of a trailer's entry for one part. This size also keeps staging rows aligned for copies in wide words."""
 
 
 class Checksum:
-    """No trailer. `rows` are uint8, one row per key: KV and trailer, or in direct mode the trailer alone."""
+    """The interface of all checksums. This base class stands for the formats without a trailer, and accepts every object.
+
+    `rows` are uint8, with one row for each key. A row has the KV and the trailer, or for a direct transfer the trailer
+    alone.
+    """
 
     trailer_bytes = 0
     can_prove = False
@@ -73,7 +77,10 @@ class Checksum:
 
 
 class KeyedChecksum(Checksum):
-    """Format 2, for objects that hold these `parts` of a block."""
+    """The checksum of format 2. It covers the key as well as the bytes, so it also catches the intact object of another key.
+
+    `parts` are the numbers of the block's parts that these objects hold.
+    """
 
     can_prove = True
 
@@ -110,7 +117,7 @@ class KeyedChecksum(Checksum):
 
 
 class Crc32c(Checksum):
-    """Format 1 with `integrity: crc32c`. Such objects are only read."""
+    """The checksum of format 1 with `integrity: crc32c`, which covers only the bytes. Such objects are read, but never written."""
 
     trailer_bytes = ENTRY_BYTES
 

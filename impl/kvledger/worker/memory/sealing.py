@@ -1,4 +1,7 @@
-"""Object format 4: an object of format 2 or 3, encrypted and authenticated with AES-256-GCM (`docs/internals/formats.md`).
+"""Encrypts and authenticates objects with AES-256-GCM, so that the store can neither read nor forge KV.
+
+The code calls this *sealing*. The result is format 4, which wraps an object of format 2 or 3
+(`docs/internals/formats.md`).
 
 A sealed object is the ciphertext, a random salt, a random nonce and the tag. Each object has its own AES key, which depends on
 the salt and on the object's whole key. The random bytes come from the kernel, so a fork or a restart repeats nothing.
@@ -30,7 +33,7 @@ QUICK_COPY_BYTES = 512 << 10
 
 
 class _Buffer(threading.local):
-    """New memory for each object would cost as much as the cipher."""
+    """A private buffer that each thread reuses. New memory for each object would cost as much as the cipher."""
 
     def __init__(self) -> None:
         self._memory: Row = np.empty(0, np.uint8)
@@ -91,6 +94,8 @@ def _cipher(secret: Secret, key: str, salt: bytes) -> "AESGCM":
 
 
 class _Library(NamedTuple):
+    """The two classes of `cryptography` that this module needs."""
+
     cipher: type["AESGCM"]
     invalid_tag: type[Exception]
 

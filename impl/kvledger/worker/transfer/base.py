@@ -1,8 +1,8 @@
-"""A job from its first call to its result: every load, and saves that read KV blocks directly.
+"""The steps that all loads and direct saves share, from a job's first call to its result.
 
-Per block only what provably arrived counts: result list of the right length, code, byte count. Batches bound the bytes
-and segments in flight. After each wait the job asks the ledger whether it may go on: one that was given up touches nothing
-more, because its blocks may belong to someone else by then.
+A block counts as moved only if the store's answer proves it, by its length, its code and its byte count. Batches limit
+the bytes and segments in flight. After each wait, the job asks the ledger whether it may go on. A job that was given up
+touches nothing more, because its blocks may belong to another request by then.
 """
 
 import abc
@@ -21,7 +21,10 @@ from kvledger.worker.transfer.store.calls import StoreCallError
 
 
 class Transfer(abc.ABC):
-    """Runs jobs against the store."""
+    """The base class of the loads and the direct save. It runs a job batch by batch, and gives the result to the ledger.
+
+    A subclass says how one batch is moved.
+    """
 
     touches_blocks: ClassVar[bool]
     """Whether the store reads or writes KV blocks themselves, and not a slot."""
@@ -46,19 +49,19 @@ class Transfer(abc.ABC):
         self.end(run)
 
     def begin(self, job: Job, fence: Fence) -> JobRun:
-        """The job as a whole. It has failed already if it needs a store that is paused or away."""
+        """Prepare the job's run. It has failed already if it needs the store, and the store is unavailable."""
         run = JobRun(job, fence, self.context.objects.object_keys(job), self.context.objects.object_groups(job))
         if self._needs_store(job) and not self.context.store_health.allow(job.kind.value):
             self.leave_store_alone(run)
         return run
 
     def leave_store_alone(self, run: JobRun) -> None:
-        """The store is paused or away, so the job fails."""
+        """Fail the job without a call, because the store is unavailable."""
         self.context.faults.record(f"{run.job.kind.value} not tried", "the store is unavailable")
         run.outcome.worsen(Result.UNAVAILABLE)
 
     def _needs_store(self, job: Job) -> bool:
-        """A load that only reads lower tiers is not held back by the breaker, and its success says nothing about the store."""
+        """False for a load that only reads lower tiers. The breaker does not stop it, and its success says nothing of the store."""
         return len(self.context.below_memory(job)) < len(job.hashes)
 
     def attempt(self, run: JobRun) -> None:
@@ -82,12 +85,12 @@ class Transfer(abc.ABC):
             run.outcome.worsen(Result.INDETERMINATE if run.motion.goes_on else Result.FAILED)
 
     def end(self, run: JobRun) -> None:
-        """`RankFinish`; or `RankQuarantine` if bytes of KV blocks may still move.
+        """End the job with `RankFinish`, or with `RankQuarantine` if bytes of KV blocks may still move.
 
-        A call that gave up is not a transfer that is over: reported now, the block would be given away under it.
+        Mooncake may still move bytes after a timeout. If we reported the job now, vLLM could reuse the block.
         """
         job = run.job
-        # The late timeouts of one silent owner must not open the breaker for all owners.
+        # The late timeouts of one silent storage node must not open the breaker for the whole store.
         if run.given_up and not self.context.ledger.is_open(job.job_id):
             return  # an abandoned load is still open, and owes its report
         result, bad = run.outcome.close()

@@ -1,7 +1,9 @@
-"""Loads. Every load takes the same steps, batch by batch:
+"""The three kinds of loads: staged from the store's memory, staged from a lower tier, and direct.
+
+Each takes the same steps, batch by batch:
 
 1. Read the stored bytes from a tier.
-2. Open them if they are sealed, and decompress them: `codec.py`.
+2. Decrypt and decompress them if needed: `codec.py`.
 3. Check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
 4. Tell the tier which objects were wrong. The tier counts and removes them, and vLLM computes their blocks.
 
@@ -39,11 +41,15 @@ LONG_COPIES = 4
 TURN_WAIT_S = 0.2
 """A thread that has waited so long for its turn goes on with small batches."""
 MOST_ROWS = 512
-"""Of such a batch. Python holds its interpreter lock while it prepares a batch."""
+"""The most rows of a large batch. Python holds its interpreter lock while it prepares a batch."""
 
 
 class StagedLoad(Transfer):
-    """Loads from the store's memory: first what shared memory has, then the rest by a get. Several threads may use one object."""
+    """The default load from the store's memory: the rank reads each object, and copies it into its KV block itself.
+
+    It first reads what shared memory has, and then the rest through the store client. Several threads may share one
+    instance.
+    """
 
     touches_blocks = False
 
@@ -109,7 +115,10 @@ class StagedLoad(Transfer):
 
 
 class TierLoad(Transfer):
-    """Loads from a lower tier, and never calls the store. `LoadQueue` hands what the tier lacks to `StagedLoad`."""
+    """The load from one lower tier, such as the disk tier, by way of staging memory.
+
+    It never calls the store. `LoadQueue` hands what the tier lacks to `StagedLoad`.
+    """
 
     touches_blocks = False
 
@@ -140,7 +149,7 @@ class TierLoad(Transfer):
             self._tier.reject(objects.stored_keys(run.job, run.keys, group, wrong), len(wrong))
 
     def _not_prefetched(self, run: JobRun, positions: Sequence[int]) -> list[int]:
-        """A prefetch may have been reading some of these objects when the load began."""
+        """The positions that must still be read. This waits for a prefetch that was already reading some of them."""
         self._prefetcher.await_copies([run.job.hashes[position] for position in positions])
         arrived = self._prefetcher.arrived(run.job, positions)
         run.absent |= arrived
@@ -156,7 +165,10 @@ class TierLoad(Transfer):
 
 
 class DirectLoad(Transfer):
-    """The store writes KV into the blocks themselves, and the trailers into a slot. So the rank only checks."""
+    """The load of `transfer_mode: direct`: Mooncake writes the KV straight into the blocks, and the trailers into a slot.
+
+    The rank copies nothing, and only checks the trailers.
+    """
 
     touches_blocks = True
 

@@ -20,7 +20,11 @@ LOOK_AHEAD = 32
 
 
 class LoadQueue:
-    """Thread-safe. The threads of the store's memory start all jobs, also those that only read lower tiers."""
+    """Hands the pieces of a rank's staged loads to its threads, and lets short jobs go first.
+
+    The threads for the store's memory call `take`, and each tier's threads call `take_from`. The former start all jobs,
+    also those that only read lower tiers. This class is thread-safe.
+    """
 
     def __init__(
         self,
@@ -36,7 +40,7 @@ class LoadQueue:
         self._context = load.context
         self._ledger = load.context.ledger
         self._fence_of = fence_of
-        # A job on a slow memory owner leaves a thread to the other jobs.
+        # A job on a slow storage node leaves a thread to the other jobs.
         self._memory = Pieces(load, threads_per_job=max(2, threads - 1), batch_bytes=batch_bytes)
         self.below = below
         self._prefetchers = prefetchers
@@ -65,7 +69,7 @@ class LoadQueue:
         return None
 
     def wake_readers(self) -> None:
-        """Make them look whether they shall stop."""
+        """Wake the tiers' threads, so that they notice a request to stop."""
         with self._readers_wait:
             self._readers_wait.notify_all()
 
@@ -74,7 +78,7 @@ class LoadQueue:
         self._end(piece)
 
     def lost(self, piece: LoadPiece) -> None:
-        """The thread has died in this piece."""
+        """Fail a piece whose thread has died."""
         piece.run.outcome.worsen(Result.INDETERMINATE)
         self._end(piece)
 
@@ -144,7 +148,10 @@ class LoadQueue:
                 self._close_if_over(piece.pieces, part)
 
     def _ask_memory(self, run: JobRun, positions: set[int]) -> None:
-        """A tier lacks these objects. It may have had only the shard of another rank, or it was trimmed since the lookup."""
+        """Read these objects from the store's memory, because a tier lacks them.
+
+        The tier may have had only the shard of another rank, or may have evicted them since the lookup.
+        """
         if self._context.store_health.rests(run.job.kind.value):
             self._load.leave_store_alone(run)
             return
@@ -160,7 +167,7 @@ class LoadQueue:
             self._report_if_over(part.run)
 
     def _read_lost_prefetches(self, run: JobRun) -> None:
-        """The memory has lost these objects, or has failed. A prefetch must not cost the hit that its tier can give."""
+        """Read prefetched objects from their tier after all, if the memory has lost them or has failed."""
         lost = run.prefetched & run.outcome.unproven
         run.prefetched.clear()
         tiers = self._context.below_memory(run.job) if lost else {}

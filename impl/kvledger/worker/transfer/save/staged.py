@@ -1,7 +1,8 @@
-"""Saves by way of staging slots: one thread copies blocks into slots, another sends slots to the store.
+"""The default way of a save: one thread copies KV blocks into staging memory, and another sends them to the store.
 
-So the next blocks are copied while the store is busy with the last ones, a call carries objects of several jobs, and what
-the store has no room for waits in its slot, not in a KV block.
+A *slot* is a part of the staging memory with one row for each object. The two threads let the rank copy the next blocks
+while the store is busy, and one call can carry objects of several jobs. If the store is full, an object waits in its
+slot, and its KV block is free already.
 """
 
 import logging
@@ -31,9 +32,9 @@ CAREFUL_OBJECTS, CAREFUL_S = 32, 60.0
 """After a refusal, puts have at most so many objects for so long. The master reserves the room for a whole call at once, and
 starts to evict only 10 ms later. Small calls leave it the time to keep room free."""
 PIECE_BYTES = 32 << 20
-"""Of one slot. The store takes one slot while the rank fills the next, so only the last slot adds to the time of a save."""
+"""The size of a slot. The store takes one while the rank fills the next, so only the last adds to the time of a save."""
 SLOTS_BESIDE_GPU = 4
-"""There each slot costs much interpreter time, so the staging memory is cut into only so many slots."""
+"""With a GPU, each slot costs much interpreter time, so the staging memory is cut into only so many slots."""
 SEALED_PIECE_BYTES = 16 << 20
 """A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
 
@@ -42,7 +43,7 @@ NAN_FOUND = "NaN in KV"
 
 
 class NanError(Exception):
-    """The block at this position of a job holds NaN."""
+    """Stops a save, because the block at this position of its job holds NaN."""
 
     def __init__(self, position: int, layer: str) -> None:
         super().__init__(
@@ -53,7 +54,11 @@ class NanError(Exception):
 
 
 class StagedSave:
-    """The two halves of a staged save and what they share: `gather` runs in one thread, `send` in the other."""
+    """Runs a rank's staged saves. The thread `store` calls `gather` to fill slots, and the thread `put` calls `send` to store them.
+
+    A job is reported as copied when `gather` ends, which releases its pins. Its result follows when its last slot has
+    ended.
+    """
 
     def __init__(
         self,
@@ -75,15 +80,16 @@ class StagedSave:
         """How long all refused batches together may still wait. Each stored object gives a part back."""
         self._careful_until = -math.inf
         self._nan_generations = deque[int](maxlen=256)
-        """Their later jobs may be queued before the scheduler side hears of the NaN."""
+        """Recent generations with NaN. Their later jobs may be queued before the scheduler side hears of the NaN."""
 
     # -- blocks to slots -----------------------------------------------------
 
     def gather(self, job: Job, fence: Fence) -> None:
-        """`RankStart` to `RankCopied`: copy the job's blocks into slots, and hand each slot over.
+        """From `RankStart` to `RankCopied`: copy the job's blocks into slots, and queue each slot for `send`.
 
-        The fence comes first: a copy made before the forward has run is the block's former bytes. And nothing may read a
-        block once the job counts as copied: its pins go then, and the next forward may write there.
+        The copy must wait for the fence, because before the forward has run, a block holds its former bytes. And
+        nothing may read a block once the job counts as copied, because its pins go then, and the next forward may write
+        there.
         """
         progress = SaveProgress(job, self.context.objects.share(job))
         faults = self.context.faults
@@ -142,7 +148,7 @@ class StagedSave:
         return group.layout in self.context.objects.nan_checks and not any(p in group.positions for p in job.partial)
 
     def _copy_some(self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]) -> int:
-        """`RankCopySlot`: copy as many of these positions as there is room for now; how many that were."""
+        """`RankCopySlot`: copy as many of these positions as one slot has room for, and return their number."""
         job = progress.job
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
@@ -188,7 +194,7 @@ class StagedSave:
                     raise NanError(positions[row], check.layer)
 
     def _copy_and_seal(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
-        """Others can read a staging slot. So the blocks go to private rows, and only sealed objects reach the slot."""
+        """Encrypt the blocks by way of private memory. Other processes can read a slot, so no plain KV may reach it."""
         private, targets = self.context.private_slot(), batch.slot.rows.numpy()
         for first in range(0, len(batch.positions), len(private.rows)):
             positions = batch.positions[first : first + len(private.rows)]
@@ -235,7 +241,7 @@ class StagedSave:
         self._settle(mine, makes_room=earned_s > 0)
 
     def _skip_and_put(self, mine: list[SlotBatch]) -> list[int]:
-        """The answers that the store has given."""
+        """Put the objects that the store lacks, and return the codes that it has answered."""
         codes = self._skip_stored(mine)
         for objects in self._calls(mine):
             answers = set(self._put(objects))
@@ -254,7 +260,10 @@ class StagedSave:
             self._end(batch, failed if batch.rows else Result.DONE)
 
     def _to_tier_alone(self, batch: SlotBatch) -> bool:
-        """The store is away. One tier is then enough, so that the engine does not save these blocks again in each turn."""
+        """Give the batch to the first writable tier, because the store is unavailable. False if no tier takes it.
+
+        The blocks then count as saved, so that the engine does not save them again in each turn.
+        """
         if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._takers()[:1]):
             return False
         batch.over = True
@@ -263,7 +272,7 @@ class StagedSave:
         return True
 
     def _still_wanted(self, batch: SlotBatch) -> bool:
-        """Whether there is any use in sending it; a batch without is ended."""
+        """Whether the batch should still be sent. If its job has failed or was given up, this ends the batch."""
         if batch.progress.goes_well and self.context.ledger.proceed(batch.job.job_id):
             return True
         self._end(batch, Result.FAILED)
@@ -287,7 +296,7 @@ class StagedSave:
         return answers
 
     def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:
-        """The objects for each call. A call has one preference of memory owners."""
+        """Divide the objects into calls. All objects of a call prefer the same storage node."""
         calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
         for batch in batches:
             if batch.rows:
@@ -313,9 +322,9 @@ class StagedSave:
         return codes
 
     def _settle(self, batches: list[SlotBatch], *, makes_room: bool) -> None:
-        """After a call each batch is over, or refused in part and tried again a little later, while the budget lasts.
+        """After a call, end each batch, or queue it again if the store has refused a part and the retry budget lasts.
 
-        Mooncake makes room when it has refused something, within milliseconds; the slot can wait for that.
+        Mooncake makes room within milliseconds of a refusal, and the slot can wait for that.
         """
         last_s = 0.0 if makes_room else max(batch.pause_s for batch in batches)
         pause_s = min(2 * last_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
@@ -335,12 +344,12 @@ class StagedSave:
     # -- ends ------------------------------------------------------------------
 
     def lost(self, batches: list[SlotBatch]) -> None:
-        """The sending thread died with these in hand: nobody knows what was moved."""
+        """End the batches that the sending thread had when it died. Nobody knows which of their objects were stored."""
         for batch in batches:
             self._end(batch, Result.INDETERMINATE)
 
     def give_up_waiting(self) -> int:
-        """Nobody will send what waits; how many batches that are."""
+        """Fail all queued batches, because no thread will send them. Returns their number."""
         left = self.send_queue.drain()
         for batch in left:
             self._end(batch, Result.FAILED)
@@ -365,7 +374,10 @@ class StagedSave:
         return is_lent
 
     def _end_batch(self, progress: SaveProgress) -> None:
-        """`RankFinish` with the last batch. What may still move is a slot, not a KV block."""
+        """Count one batch as ended. The last one ends the job with `RankFinish`.
+
+        The job needs no quarantine, because a late transfer can only read a slot, and not a KV block.
+        """
         end = progress.end_batch()
         if end is not None and self.context.ledger.proceed(progress.job.job_id):
             self.context.ledger.finish(progress.job.job_id, *end)

@@ -1,4 +1,4 @@
-"""The store, through its client."""
+"""Reads, writes and removes batches of objects in the store's memory, through the store client."""
 
 import contextlib
 from collections.abc import Sequence
@@ -15,7 +15,10 @@ from kvledger.worker.transfer.store.calls import StoreCallError, StoreCalls
 
 
 class StoreBatches:
-    """Reads into staging rows. With `into_blocks` the KV goes into the blocks, and only the trailers go into the rows."""
+    """Turns a batch of a job into calls to the store, and the store's answers into a result for each position.
+
+    Reads go into staging rows. With `into_blocks`, the KV goes into the blocks, and only the trailers go into the rows.
+    """
 
     def __init__(self, calls: StoreCalls, *, into_blocks: bool = False) -> None:
         self.calls = calls

@@ -1,4 +1,4 @@
-"""A rank's calls to the store. Each call is watched for silence, is counted, and marks the memory in which it moves bytes."""
+"""Makes a rank's calls to the store, with the time limits and metrics that each call needs."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
@@ -22,7 +22,7 @@ from kvledger.worker.transfer.objects import Named, RankObjects
 RANGES_PER_CALL = 512
 """Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
 NOT_IN_MEMORY = "a disk or an unknown owner"
-"""Stands for the owner of each object for which the master names no memory."""
+"""Stands for the storage node of each object for which the master names no memory."""
 
 
 class StoreCallError(RuntimeError):
@@ -30,7 +30,10 @@ class StoreCallError(RuntimeError):
 
 
 def _moving(motions: Sequence[Motion], call: Callable[[], list[int]]) -> list[int]:
-    """Make a call that moves bytes. `motions` has the memory of each key. A mark stays unless the answer is final."""
+    """Make a call that moves bytes, and mark their memory as in motion. `motions` has the memory of each key.
+
+    A mark stays if the answer leaves open whether bytes still move. That memory then goes to quarantine.
+    """
     marked = set(motions)
     for motion in marked:
         motion.begin()
@@ -43,7 +46,11 @@ def _moving(motions: Sequence[Motion], call: Callable[[], list[int]]) -> list[in
 
 @dataclass(slots=True, kw_only=True)
 class StoreCalls:
-    """Thread-safe."""
+    """Wraps a rank's store client. Each call is watched for silence and counted, and marks the memory in which it moves bytes.
+
+    A put uses shared memory if it can. While a storage node is silent, gets from the other nodes go on. This class is
+    thread-safe.
+    """
 
     client: StoreClient
     objects: RankObjects
@@ -92,7 +99,7 @@ class StoreCalls:
             self.meter.add(metrics.BYTES, moved, rank, operation)
 
     def owners_for(self, blocks: Named) -> tuple[str, ...]:
-        """The memory owners that the puts of these blocks prefer. Every rank follows shard 0, so that the ranks agree."""
+        """The storage nodes that the puts of these blocks prefer. Every rank follows shard 0, so that the ranks agree."""
         if self.placement is None:
             return ()
         beside = blocks.beside and self.objects.key_space.object_key(shard=0, name=blocks.beside, epoch=blocks.epoch)
@@ -177,7 +184,11 @@ class StoreCalls:
         return _moving([motion] * len(keys), lambda: self._around_silent_owners(read, keys, pointers, list(sizes)))
 
     def _around_silent_owners(self, read: Callable[..., list[int]], *columns: list[Any]) -> list[int]:
-        """The codes of `read`, whose first column has the keys. While some call is silent, each owner gets its own call."""
+        """Call `read` with these columns, the first of which has the keys, and return its codes.
+
+        While some call is silent, each storage node gets its own call, so that one dead node does not hold up the
+        others.
+        """
         if not self.silence.threads():
             return read(*columns)
         by_owner: defaultdict[str, list[int]] = defaultdict(list)

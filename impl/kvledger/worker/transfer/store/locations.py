@@ -18,13 +18,18 @@ KEYS_PER_CALL = 512
 
 @dataclass(slots=True)
 class _Load:
+    """An open load, with the keys that nobody has located yet, and the answers for the other keys."""
+
     job: Job
     unasked: Iterator[str] | None = None
     answers: dict[str, Located | None] = field(default_factory=dict)
 
 
 class Locations:
-    """Thread-safe. An answer keeps the store's memory mapped, so `close` must follow each `open`."""
+    """Caches where the objects of open loads lie in shared memory. Each call to the master also asks ahead for other loads.
+
+    An answer keeps the store's memory mapped, so `close` must follow each `open`. This class is thread-safe.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -33,7 +38,9 @@ class Locations:
         """The loads that have keys which no call has asked for, oldest first."""
 
     def open(self, job: Job) -> None:
-        """This load will come. If it is long, or reads other forms than the rank's own, each of its pieces asks alone.
+        """Note a load that will come, so that other calls can ask ahead for it.
+
+        If it is long, or reads other forms than the rank's own, each of its pieces asks alone.
 
         Nobody asks ahead for a load that only reads lower tiers.
         """
@@ -77,6 +84,6 @@ class Locations:
 
 
 def _in_memory(job: Job, keys: list[str]) -> Iterator[str]:
-    """Mooncake logs an error for each key that it cannot locate."""
+    """The job's keys that the lookup has found in memory. Mooncake would log an error for each other key."""
     below = set(job.from_disk)
     return (key for position, key in enumerate(keys) if position not in below)

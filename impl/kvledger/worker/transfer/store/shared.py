@@ -1,7 +1,8 @@
-"""The memory that the store of this host shares with the rank.
+"""Reads objects straight from the memory that the store of this host shares with the rank.
 
-The store may give that memory to another object at any time, so only the sum of the rank's own copy proves an object. A mismatch
-is no fault of the store, which may have evicted the object meanwhile. The get that follows decides that.
+The store may give that memory to another object at any time, so only the checksum of the rank's own copy proves an
+object. A mismatch is not an error, because the store may have evicted the object meanwhile. A get through the store
+client then finds out.
 """
 
 import ctypes
@@ -28,7 +29,7 @@ ABSENT = (0, 0)
 
 @dataclass(slots=True)
 class SharedSource:
-    """Serves the positions for which `SharedReads.locate` has made it."""
+    """Reads the objects that one call of `SharedReads.locate` has found in shared memory. The caller must check each object."""
 
     calls: StoreCalls
     shared: SharedMemory
@@ -88,7 +89,7 @@ class SharedSource:
         return found, Objects(np.array(bases, np.int64).reshape(len(found), group.layout.parts), b"".join(trailers))
 
     def count(self, checked: Sizes, right: Sequence[int]) -> None:
-        """Count the objects that have proved themselves like a get."""
+        """Add the objects that have passed their check to the metrics, as if a get had read them."""
         begun, self.begun = self.begun, self.calls.clock()
         if right:
             self.calls.count_shared_get([checked[p] for p in right], self.begun - begun)
@@ -98,6 +99,8 @@ class SharedSource:
 
 @dataclass(slots=True)
 class SharedReads:
+    """The entry to a rank's reads from shared memory. It finds the objects, if their format has a checksum of their bytes."""
+
     calls: StoreCalls
     locations: Locations
 
