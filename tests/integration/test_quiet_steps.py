@@ -63,7 +63,7 @@ def test_a_quiet_step_makes_few_calls(engines):
 
 @pytest.mark.parametrize("policy", ["write_through", "write_back"])
 def test_each_part_is_asked_for_work(engines, policy):
-    """If this fails, give the new part a `has_work`, and add it to `SchedulerSide._parts`."""
+    """If this fails, give the new part a `has_work`, and add it to `SchedulerSide._polled_parts`."""
     side = engines(write_policy=policy).connector.scheduler_side
     parts = {
         name: part
@@ -71,7 +71,7 @@ def test_each_part_is_asked_for_work(engines, policy):
         if hasattr(part, "has_work") or type(part).__module__.startswith("kvledger.scheduler.")
     }
     assert ("_write_back" in parts) == (policy == "write_back")
-    assert [name for name, part in parts.items() if not any(part is asked for asked in side._parts)] == []
+    assert [name for name, part in parts.items() if not any(part is asked for asked in side._polled_parts)] == []
     assert [name for name, part in parts.items() if part.has_work] == []
 
 

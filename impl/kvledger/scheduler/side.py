@@ -189,7 +189,7 @@ class SchedulerSide(OldSchedulerCalls):
             self.heard_problems,
             self.save_limit,
         )
-        self._parts = tuple(part for part in parts if part is not None)
+        self._polled_parts = tuple(part for part in parts if part is not None)
         """The parts that are asked for work. `test_quiet_steps.py` fails if one is missing here."""
         events = Events(
             pool=self.confirmed if plan.groups else None,
@@ -336,7 +336,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
         if not is_quiet:
-            has_work = self.has_open_jobs() or any(part.has_work for part in self._parts)
+            has_work = self.has_open_jobs() or any(part.has_work for part in self._polled_parts)
             self._quiet_tokens = None if has_work else tokens
         return StepPlan(
             namespace=self._agreement,
