@@ -132,7 +132,7 @@ def run_engine(variables, flags_of, tmp_path_factory):
             flags["kv_transfer_config"] = CONNECTOR | {"kv_connector_extra_config": SETTINGS | case.settings}
             given[cases.LOGS] = str(folder)
         return Life(
-            run_module("tests.real.runner.engine", {"flags": flags, "scenes": scenes}, folder / "engine", given), folder
+            run_module("tests.real.runner.story", {"flags": flags, "scenes": scenes}, folder / "engine", given), folder
         )
 
     yield run

@@ -16,10 +16,11 @@ MODULES = (
     "kvledger.cli.serve",
     "kvledger.cli.verify.server",
     "harness.engine",
-    "harness.chaos_engine",
+    "harness.async_engine",
+    "demo.chaos_traffic",
     "vllm.",
     "tests.real.e2e.",
-    "tests.real.runner.engine",
+    "tests.real.runner.story",
 )
 """The beginnings of the modules that run an engine. vLLM starts its other processes through `multiprocessing`."""
 

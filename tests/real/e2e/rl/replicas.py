@@ -78,7 +78,7 @@ class Engine(contextlib.ExitStack):
     def __init__(self, arguments: dict[str, Any], variables: dict[str, str], log: Path) -> None:
         super().__init__()
         self.log = log
-        self._command = ["-m", "tests.real.e2e.rl.engine", json.dumps(arguments)]
+        self._command = ["-m", "harness.async_engine", json.dumps(arguments)]
         self._variables = environment(**variables)
         self.restart()
 

@@ -1,4 +1,4 @@
-"""One engine's life: `python -m tests.real.runner.engine ORDER.json RESULT.json`.
+"""One engine's life: `python -m tests.real.runner.story ORDER.json RESULT.json`.
 
 The engine is an `AsyncLLM` with its core in another process, as in `vllm serve`.
 """

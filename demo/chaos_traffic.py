@@ -1,4 +1,4 @@
-"""The engine process of ``./dev chaos``: ``python -m harness.chaos_engine ORDER.json RESULT.json``.
+"""The engine process of ``./dev chaos``: ``python -m demo.chaos_traffic ORDER.json RESULT.json``.
 
 Clients come and go as a seeded generator says: some vanish in the middle of their stream, or before its first token, ids are
 used again, and the caches are reset under everybody. Whatever a client hears must be what the engine without connector said.

@@ -1,6 +1,6 @@
 """An engine as the frameworks hold it: vLLM's `AsyncLLM`, with its scheduler and its ranks in further processes.
 
-`python -m tests.real.e2e.rl.engine ARGUMENTS` gets vLLM's arguments as JSON. It answers each call on its input with one event.
+`python -m harness.async_engine ARGUMENTS` gets vLLM's arguments as JSON. It answers each call on its input with one event.
 """
 
 import asyncio
