@@ -1,4 +1,4 @@
-"""A real engine for the benchmarks, as a child process of the harness: `python -m bench.llm_process`.
+"""How a benchmark starts and controls a real engine, which is a child process of `harness.engine`.
 
 Several engines stand side by side, and only one runs at a time (`awake`), because waiting ranks would use all the CPU.
 """
@@ -7,9 +7,7 @@ import contextlib
 import json
 import os
 import signal
-import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,8 +15,7 @@ from typing import Any
 
 from bench.connectors import CONNECTORS, extra_config
 from bench.harness import RAW
-from harness.children import Child, ChildError, running_child
-from harness.progress import Progress
+from harness.children import CallError, Child, ChildError, running_module
 
 BOUND_S = 180.0
 END_S = 20.0
@@ -34,6 +31,17 @@ MODEL: dict[str, Any] = {
     "vocab_size": 512,
     "max_position_embeddings": 16384,
 }
+ARGUMENTS: dict[str, Any] = {
+    "load_format": "dummy",
+    "skip_tokenizer_init": True,
+    "dtype": "float32",
+    "block_size": BLOCK,
+    "max_num_batched_tokens": 2048,
+    "max_num_seqs": 16,
+    "enforce_eager": True,
+    "enable_prefix_caching": True,
+    "seed": 0,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +56,7 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class LlmProcess:
-    """The engine's process, which is stopped outside `awake`. Made by `started`. Each call may raise ChildError."""
+    """The engine's process, which is stopped outside `awake`. Made by `started`. A call may raise CallError or ChildError."""
 
     child: Child
 
@@ -63,12 +71,11 @@ class LlmProcess:
 
     def serve(self, prompts: list[list[int]], max_tokens: list[int]) -> Served:
         """Serve the prompts at once, each with as many tokens as asked."""
-        answer = self.child.ask({"do": "serve", "prompts": prompts, "max_tokens": max_tokens}, BOUND_S)
-        return Served(answer["seconds"], answer["cached_tokens"])
+        return Served(**self.child.call("generate", {"prompts": prompts, "max_tokens": max_tokens}, BOUND_S))
 
     def forget(self) -> None:
         """Empty the local prefix cache, not the store's; waits until no block is in use any more."""
-        self.child.ask({"do": "forget"}, BOUND_S)
+        self.child.call("forget", {}, BOUND_S)
 
 
 @contextlib.contextmanager
@@ -84,13 +91,15 @@ def started(side: str, ranks: int, settings: dict[str, Any] | None = None, /, **
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         Path(folder, "config.json").write_text(json.dumps(MODEL))
         environment = os.environ | engine_environment(ranks)
-        with running_child(f"{side} engine", ["-m", __name__], environment, Path(folder, "log")) as child:
+        arguments = ARGUMENTS | options | {"model": folder, "tensor_parallel_size": ranks}
+        with running_module("harness.engine", arguments, Path(folder, f"{side} engine"), environment) as child:
             engine = LlmProcess(child)
             with engine.awake():
-                child.ask(options | {"model": folder, "tensor_parallel_size": ranks}, BOUND_S)
+                child.call("ping", {}, BOUND_S)
             yield engine
-            with engine.awake(), contextlib.suppress(ChildError):  # the figures are taken, however the engine ends
-                child.ask({"do": "shutdown"}, END_S)
+            # The figures are taken, however the engine ends.
+            with engine.awake(), contextlib.suppress(CallError, ChildError):
+                child.call("shutdown", {}, END_S)
 
 
 def engine_environment(ranks: int) -> dict[str, str]:
@@ -106,58 +115,3 @@ def engine_environment(ranks: int) -> dict[str, str]:
     if ranks > 1:
         values["VLLM_CPU_OMP_THREADS_BIND"] = "|".join(map(str, sorted(os.sched_getaffinity(0))[:ranks]))
     return values
-
-
-# -- in the engine's process -----------------------------------------------
-
-
-def main() -> None:
-    """The first line of the input has vLLM's options, and each later line is an order. Each line gets one answer."""
-    progress = Progress()
-    from vllm import LLM
-
-    llm = LLM(
-        load_format="dummy",
-        skip_tokenizer_init=True,
-        dtype="float32",
-        block_size=BLOCK,
-        max_num_batched_tokens=2048,
-        max_num_seqs=16,
-        enforce_eager=True,
-        enable_prefix_caching=True,
-        seed=0,
-        **json.loads(input()),
-    )
-    progress.send("up")
-    for order in map(json.loads, sys.stdin):
-        if order["do"] == "serve":
-            progress.send("served", **_serve(llm, order["prompts"], order["max_tokens"]))
-        elif order["do"] == "forget":
-            _forget(llm)
-            progress.send("forgotten")
-        else:
-            llm.llm_engine.engine_core.shutdown()
-            progress.send("down")
-
-
-def _serve(llm: Any, prompts: list[list[int]], max_tokens: list[int]) -> dict[str, float]:
-    from vllm import SamplingParams
-
-    params = [SamplingParams(temperature=0.0, max_tokens=n, ignore_eos=True, detokenize=False) for n in max_tokens]
-    begin = time.perf_counter()
-    outputs = llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
-    seconds = time.perf_counter() - begin
-    return {"seconds": seconds, "cached_tokens": sum(output.num_cached_tokens or 0 for output in outputs)}
-
-
-def _forget(llm: Any) -> None:
-    """vLLM refuses while a save holds blocks."""
-    deadline = time.monotonic() + BOUND_S / 2
-    while not llm.reset_prefix_cache():
-        if time.monotonic() > deadline:
-            raise TimeoutError("vLLM does not reset its prefix cache: blocks stay in use")
-        time.sleep(0.01)
-
-
-if __name__ == "__main__":
-    main()

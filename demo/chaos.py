@@ -99,7 +99,8 @@ def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, A
 
         order = dataclasses.asdict(Order("chaos", driver.plan, cluster.master_address))
         traffic = {"seed": seed, "seconds": seconds, "requests": requests, "expected": reference}
-        values = driver.child("chaos", "demo.chaos_traffic", {"order": order, **traffic}, hear)
+        told = {"class": "demo.chaos_traffic:Mayhem", "order": order, **traffic}
+        values = driver.child("chaos", "harness.engine", told, hear)
         time.sleep(max(0.0, trouble.last + FORGOTTEN_S - time.monotonic()))
         findings = driver.audit(cluster.master_address, list_keys(cluster.metrics_port), reference["dump"])
     values |= {"seed": seed, "seconds": seconds, "most": requests, "kills": trouble.kills, "audit": findings}

@@ -1,4 +1,4 @@
-"""The engine process of ``./dev chaos``: ``python -m demo.chaos_traffic ORDER.json RESULT.json``.
+"""The traffic of ``./dev chaos``. It runs in the engine's process, as a class of `harness.engine`.
 
 Clients come and go as a seeded generator says: some vanish in the middle of their stream, or before its first token, ids are
 used again, and the caches are reset under everybody. Whatever a client hears must be what the engine without connector said.
@@ -11,7 +11,7 @@ import time
 from typing import Any
 
 from harness.engine import Run
-from harness.progress import Progress, child_main
+from harness.progress import Progress
 
 OUTSTANDING = 12
 IDS = 40
@@ -40,21 +40,33 @@ class Client:
 class Mayhem(Run):
     """Traffic on one engine, and what came of it."""
 
-    def __init__(self, order: dict[str, Any], progress: Progress, *, seed: int, expected: dict[str, Any]) -> None:
-        super().__init__(order, progress)
-        self.draw = random.Random(seed)
-        self.prompts: list[list[int]] = expected["prompts"]
-        self.right: list[list[int]] = expected["tokens"]
+    def __init__(self, told: dict[str, Any], progress: Progress) -> None:
+        super().__init__(told["order"], progress)
+        self.draw = random.Random(told["seed"])
+        self.seconds: float = told["seconds"]
+        self.most_requests: int = told["requests"]
+        self.prompts: list[list[int]] = told["expected"]["prompts"]
+        self.right: list[list[int]] = told["expected"]["tokens"]
         self.live: dict[str, Client] = {}
         self.wrong: list[str] = []
         self.reset_at = FIRST_RESET_S
 
-    def run(self, seconds: float, requests: int) -> None:
+    def run(self) -> dict[str, Any]:
+        """The storm and the calm after it. Returns the figures."""
+        self.storm()
+        self.progress.send("calm", requests=self.counts["requests"])
+        idle, _ = self.go_idle()
+        hits = self.recover()
+        idle = self.go_idle()[0] and idle
+        result = {"wrong": self.wrong, "idle": idle, "hit_tokens_in_calm": hits, "left_on_ranks": self.left_on_ranks()}
+        return result | self.end()
+
+    def storm(self) -> None:
         """Everything at once, for so long or until so many have come; then the last clients are served."""
         begun = time.monotonic()
         while True:
             now = time.monotonic() - begun
-            if now < seconds and self.counts["requests"] < requests:
+            if now < self.seconds and self.counts["requests"] < self.most_requests:
                 self._come()
                 self._reset(now)
             elif not self.live:
@@ -144,19 +156,3 @@ class Mayhem(Run):
             if not any(sum(rank.values()) for rank in left) or time.monotonic() > deadline:
                 return left
             time.sleep(0.5)
-
-
-def run(told: dict[str, Any], progress: Progress) -> dict[str, Any]:
-    """The figures of one run."""
-    job = Mayhem(told["order"], progress, seed=told["seed"], expected=told["expected"])
-    job.run(told["seconds"], told["requests"])
-    progress.send("calm", requests=job.counts["requests"])
-    idle, _ = job.go_idle()
-    hits = job.recover()
-    idle = job.go_idle()[0] and idle
-    result = {"wrong": job.wrong, "idle": idle, "hit_tokens_in_calm": hits, "left_on_ranks": job.left_on_ranks()}
-    return result | job.end()
-
-
-if __name__ == "__main__":
-    child_main(run)

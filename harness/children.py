@@ -30,6 +30,10 @@ class ChildError(Exception):
         self.add_note(self.tail)
 
 
+class CallError(Exception):
+    """A command has raised an exception in the child, which goes on running. The message has the child's traceback."""
+
+
 @dataclass(frozen=True, slots=True)
 class Child:
     """The parent's end of a child process. Made by `running_child`."""
@@ -58,6 +62,13 @@ class Child:
         event: Event = json.loads(line)
         return event
 
+    def call(self, name: str, options: Mapping[str, Any], bound_s: float) -> Any:
+        """Runs a command of an engine (`engine`, `async_engine`), and returns its result. Raises CallError or ChildError."""
+        reply = self.ask({"name": name, "options": options}, bound_s)
+        if reply["event"] == "error":
+            raise CallError(f"{reply['value']}see {self.log}")
+        return reply["value"]
+
     @contextlib.contextmanager
     def _killed_after(self, bound_s: float) -> Iterator[None]:
         bound = threading.Timer(bound_s, end_session, [self.process])
@@ -83,11 +94,20 @@ def run_module(
     log: Path | None = None,
 ) -> dict[str, Any]:
     """The result of a module that calls `child_main`. The names of its files begin with ``stem``. Raises ChildError."""
-    told, result = Path(f"{stem}.order.json"), Path(f"{stem}.json")
-    told.write_text(json.dumps(order))
-    run_child(stem.name, ["-m", module, str(told), str(result)], environment, log or Path(f"{stem}.log"), hear)
-    values: dict[str, Any] = json.loads(result.read_text())
+    with running_module(module, order, stem, environment, log=log) as child:
+        child.listen(hear, BOUND_S)
+    values: dict[str, Any] = json.loads(Path(f"{stem}.json").read_text())
     return values
+
+
+def running_module(
+    module: str, order: Mapping[str, Any], stem: Path, environment: Mapping[str, str], *, log: Path | None = None
+) -> contextlib.AbstractContextManager[Child]:
+    """Like `run_module`, but the child runs beside the caller's block, which can send it commands."""
+    told = Path(f"{stem}.order.json")
+    told.write_text(json.dumps(order))
+    arguments = ["-m", module, str(told), f"{stem}.json"]
+    return running_child(stem.name, arguments, environment, log or Path(f"{stem}.log"))
 
 
 def run_child(

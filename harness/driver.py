@@ -90,7 +90,7 @@ class Driver:
                     self.tell("store", "the Mooncake master has been killed")
 
         order = dataclasses.asdict(Order(role=role, plan=self.plan, **fields))
-        return self.child(name or role, "harness.engine", order, hear)
+        return self.child(name or role, "harness.engine", {"class": "harness.engine:Run", **order}, hear)
 
     def child(self, name: str, module: str, order: dict[str, Any], hear: Callable[[Event], None]) -> dict[str, Any]:
         """The result of ``python -m <module> ORDER.json RESULT.json``."""

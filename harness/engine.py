@@ -1,15 +1,24 @@
-"""One real engine in a child process: ``python -m harness.engine ORDER.json RESULT.json``.
+"""vLLM's `LLM` in a child process: ``python -m harness.engine ORDER.json RESULT.json``.
 
-The engine core runs in this process (``VLLM_ENABLE_V1_MULTIPROCESSING=0``), so that the scheduler's block pool and the
-connector's ``snapshot()`` can be read; with ``--tp N`` the ranks are processes of their own.
+By default, the order holds the arguments of `LLM`, and the engine answers its parent's commands:
+
+    with running_module("harness.engine", {"model": model}, stem, os.environ) as child:
+        child.call("generate", {"prompts": [[1, 2, 3]], "max_tokens": [4]}, bound_s=60)
+
+To extend the program, derive a class from `Engine`, and name it in the order as ``"class": "module:Name"``. Its constructor
+gets the rest of the order, and can do any set-up. Its methods are further commands. If it overrides `run`, it does a whole
+job without commands, and `run_module` returns the result. `Run` is such a class.
 """
 
 import dataclasses
-import functools
 import gc
+import json
 import os
+import pkgutil
 import statistics
+import sys
 import time
+import traceback
 from collections import Counter
 from typing import Any
 
@@ -18,11 +27,57 @@ from harness.progress import Progress, child_main
 from harness.prompts import long_prompt, token_prompts
 
 IDLE_BOUND_S = 120.0  # how long the engine may take to go idle after the last output
+RESET_BOUND_S = 90.0  # how long saves may keep vLLM from emptying its prefix cache
+
+
+class Engine:
+    """An `LLM`, and the commands that a parent can send to it."""
+
+    def __init__(self, arguments: dict[str, Any], progress: Progress) -> None:
+        from vllm import LLM
+
+        self.llm = LLM(**arguments)
+        self.progress = progress
+
+    def run(self) -> dict[str, Any]:
+        """Answers each command on the input with one event, until the input ends."""
+        for call in map(json.loads, sys.stdin):
+            try:
+                value = getattr(self, call["name"])(**call["options"])
+            except Exception:  # noqa: BLE001  # the parent raises it
+                self.progress.send("error", value=traceback.format_exc())
+            else:
+                self.progress.send("result", value=value)
+        return {}
+
+    def ping(self) -> None:
+        """Does nothing. The answer tells the parent that the engine has started."""
+
+    def generate(self, prompts: list[list[int]], max_tokens: list[int]) -> dict[str, float]:
+        """Serves the prompts at once. Returns the time until the last token, and how many prompt tokens were hits."""
+        from vllm import SamplingParams
+
+        params = [SamplingParams(temperature=0.0, max_tokens=n, ignore_eos=True, detokenize=False) for n in max_tokens]
+        begin = time.perf_counter()
+        outputs = self.llm.generate([{"prompt_token_ids": p} for p in prompts], params, use_tqdm=False)
+        seconds = time.perf_counter() - begin
+        return {"seconds": seconds, "cached_tokens": sum(output.num_cached_tokens or 0 for output in outputs)}
+
+    def forget(self) -> None:
+        """Empties vLLM's own prefix cache. vLLM refuses that while a save holds blocks, so this may wait."""
+        deadline = time.monotonic() + RESET_BOUND_S
+        while not self.llm.reset_prefix_cache():
+            if time.monotonic() > deadline:
+                raise TimeoutError("vLLM does not reset its prefix cache: blocks stay in use")
+            time.sleep(0.01)
+
+    def shutdown(self) -> None:
+        self.llm.llm_engine.engine_core.shutdown()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Order:
-    """What this process shall do.
+    """What a `Run` shall do.
 
     ``prefill`` (reference only): token sequences whose KV is wanted, instead of serving the prompts.
     ``dump_dir`` (reference only): the folder that the KV of every cached block goes to, for the audit."""
@@ -45,11 +100,11 @@ def initialize_mkl() -> None:
     torch.ones(1).cos()
 
 
-def build(order: Order, **options: Any) -> Any:
-    """The engine. ``options`` are arguments of vLLM in place of the usual ones."""
+def set_up(order: Order) -> dict[str, Any]:
+    """Prepares this process for the order's engine, and returns the arguments of `LLM`."""
     # Importing vLLM makes a million objects that stay. Searching them for garbage would take a quarter of the time.
     gc.disable()
-    from vllm import LLM
+    from vllm import LLM  # noqa: F401
     from vllm.platforms import current_platform
 
     gc.freeze()
@@ -61,41 +116,43 @@ def build(order: Order, **options: Any) -> Any:
         os.environ.setdefault("TRITON_F32_DEFAULT", "ieee")  # Triton's default rounds more than the audit tolerates
 
     plan = order.plan
-    usual = functools.partial(
-        LLM,
-        model=plan.model,
-        dtype=plan.dtype,
-        max_model_len=MAX_MODEL_LEN,
-        block_size=BLOCK_SIZE,
-        num_gpu_blocks_override=plan.reference_blocks if order.role == "reference" else plan.pool_blocks,
-        max_num_seqs=MAX_NUM_SEQS,
+    return {
+        "model": plan.model,
+        "dtype": plan.dtype,
+        "max_model_len": MAX_MODEL_LEN,
+        "block_size": BLOCK_SIZE,
+        "num_gpu_blocks_override": plan.reference_blocks if order.role == "reference" else plan.pool_blocks,
+        "max_num_seqs": MAX_NUM_SEQS,
         # vLLM 0.32 gives a draft model the wrong next token where a step ends within a prompt (upstream bug T12): whole prompts.
-        max_num_batched_tokens=MAX_NUM_SEQS * MAX_MODEL_LEN if plan.speculative else MAX_BATCHED_TOKENS,
-        tensor_parallel_size=plan.tensor_parallel,
-        enforce_eager=not on_gpu,  # on a GPU, transfers must work beside CUDA graphs
-        enable_prefix_caching=True,
-        disable_log_stats=False,
-        seed=0,
-        worker_extension_cls="harness.kv_reader.KVReader",
-        prefix_cache_retention_interval=None,
-        speculative_config=plan.speculative or None,
-        kv_transfer_config=plan.kv_transfer_config(order.store_address) if order.store_address else None,
-    )
-    return usual(**options)
+        "max_num_batched_tokens": MAX_NUM_SEQS * MAX_MODEL_LEN if plan.speculative else MAX_BATCHED_TOKENS,
+        "tensor_parallel_size": plan.tensor_parallel,
+        "enforce_eager": not on_gpu,  # on a GPU, transfers must work beside CUDA graphs
+        "enable_prefix_caching": True,
+        "disable_log_stats": False,
+        "seed": 0,
+        "worker_extension_cls": "harness.kv_reader.KVReader",
+        "prefix_cache_retention_interval": None,
+        "speculative_config": plan.speculative or None,
+        "kv_transfer_config": plan.kv_transfer_config(order.store_address) if order.store_address else None,
+    }
 
 
-class Run:
-    """One engine and what is measured on it. ``order`` has the fields of an `Order`; ``options``: see `build`."""
+class Run(Engine):
+    """An engine that serves a `Plan` step by step, and what is measured on it.
+
+    ``order`` has the fields of an `Order`, and ``options`` replace the usual arguments of `LLM`. The engine core runs in
+    this process (``VLLM_ENABLE_V1_MULTIPROCESSING=0``), so that the scheduler's block pool and the connector's ``snapshot()``
+    can be read. With ``--tp N`` the ranks are processes of their own.
+    """
 
     def __init__(self, order: dict[str, Any], progress: Progress, **options: Any) -> None:
         from kvledger.vllm_glue.compat import hashed_ahead  # --help works before kvledger is installed
 
         started = time.monotonic()
         self.order = Order(**order | {"plan": Plan(**order["plan"])})
-        self.llm = build(self.order, **options)
+        super().__init__(set_up(self.order) | options, progress)
         self.startup_s = time.monotonic() - started
         progress.send("serving", startup_s=self.startup_s)
-        self.progress = progress
         self.counts: Counter[str] = Counter()
         self.engine = self.llm.llm_engine
         self.core = self.engine.engine_core.engine_core
@@ -104,6 +161,33 @@ class Run:
         ahead: int = config.num_prefill_lookahead_tokens
         self.ahead = ahead if ahead > hashed_ahead(config) else 0  # a key does not repeat what vLLM's hash covers
         self.makers: dict[int, tuple[Any, int, int]] = {}  # block id -> who has made it, its group, and its index there
+
+    def run(self) -> dict[str, Any]:
+        """Serves the plan's prompts, and returns the outputs and figures."""
+        order, scheduler = self.order, self.core.scheduler
+        if scheduler.has_mamba_layers:
+            # A state is kept where a step ends, and the audit wants each block's. Also, vLLM's Mamba-2 for CPU fails (0.32.0) in a
+            # step that has to keep one on its way.
+            scheduler.max_num_scheduled_tokens = scheduler.block_size - 1
+        result: dict[str, Any] = {}
+        if order.prefill:
+            self.serve(order.prefill, 1)
+        else:
+            prompts = token_prompts(self.llm.get_tokenizer(), order.plan.num_prompts)
+            outputs = self.serve(prompts, order.plan.max_new_tokens)
+            result = {
+                "prompts": prompts,
+                "tokens": [list(output.outputs[0].token_ids) for output in outputs],
+                "finish_reasons": [output.outputs[0].finish_reason for output in outputs],
+                "ttft_s": statistics.median(output.metrics.first_token_latency for output in outputs),
+                "hit_tokens": self.counters()["hit_tokens"],
+            }
+            if order.plan.single_prompt:
+                result["single"] = self.serve_alone(long_prompt(self.llm.get_tokenizer()))
+        result["idle"], result["idle_after_s"] = self.go_idle()
+        if order.dump_dir:
+            result["dump"] = self.dump(order.dump_dir)
+        return self.end() | result  # the hits are those of the batch, without the single prompt
 
     def add(self, name: str, prompt: list[int], max_tokens: int) -> None:
         """A request arrives. Its output is greedy and of full length."""
@@ -208,7 +292,7 @@ class Run:
     def end(self) -> dict[str, Any]:
         """Shut the engine down; returns its figures."""
         figures = {"counts": self.counts, "snapshot": self.snapshot(), **self.counters()}
-        self.engine.engine_core.shutdown()
+        self.shutdown()
         return figures | {"startup_s": self.startup_s, "longest_step_s": self.longest_step_s}
 
     def dump(self, folder: str) -> dict[str, Any]:
@@ -228,33 +312,10 @@ class Run:
         return {"groups": groups}
 
 
-def run(told: dict[str, Any], progress: Progress) -> dict[str, Any]:
-    job = Run(told, progress)
-    order, scheduler = job.order, job.core.scheduler
-    if scheduler.has_mamba_layers:
-        # A state is kept where a step ends, and the audit wants each block's. Also, vLLM's Mamba-2 for CPU fails (0.32.0) in a
-        # step that has to keep one on its way.
-        scheduler.max_num_scheduled_tokens = scheduler.block_size - 1
-    result: dict[str, Any] = {}
-    if order.prefill:
-        job.serve(order.prefill, 1)
-    else:
-        prompts = token_prompts(job.llm.get_tokenizer(), order.plan.num_prompts)
-        outputs = job.serve(prompts, order.plan.max_new_tokens)
-        result = {
-            "prompts": prompts,
-            "tokens": [list(output.outputs[0].token_ids) for output in outputs],
-            "finish_reasons": [output.outputs[0].finish_reason for output in outputs],
-            "ttft_s": statistics.median(output.metrics.first_token_latency for output in outputs),
-            "hit_tokens": job.counters()["hit_tokens"],
-        }
-        if order.plan.single_prompt:
-            result["single"] = job.serve_alone(long_prompt(job.llm.get_tokenizer()))
-    result["idle"], result["idle_after_s"] = job.go_idle()
-    if order.dump_dir:
-        result["dump"] = job.dump(order.dump_dir)
-    return job.end() | result  # the hits are those of the batch, without the single prompt
+def main(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
+    kind: type[Engine] = pkgutil.resolve_name(order.pop("class")) if "class" in order else Engine
+    return kind(order, progress).run()
 
 
 if __name__ == "__main__":
-    child_main(run)
+    child_main(main)

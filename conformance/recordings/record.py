@@ -80,6 +80,7 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
         (model / "config.json").write_text(json.dumps(workload.MODEL | {"num_hidden_layers": scenario.layers}))
         plan = plan_for(scenario, model, traces)
         order = dataclasses.asdict(Order(scenario.name, plan, store.master_address))
+        order["class"] = f"{workload.__name__}:Traffic"
 
         def hear(event: Event) -> None:
             if event["event"] == "finished" and event["count"] == scenario.kill_after:
@@ -90,7 +91,7 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
             "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION": "1",  # so that ids can be used again
             FAULTS_OF: scenario.name,
         }
-        values = run_module(workload.__name__, order, folder / scenario.name, environment, hear, log=log)
+        values = run_module("harness.engine", order, folder / scenario.name, environment, hear, log=log)
         (path,) = traces.iterdir()
         shutil.move(path, target)
         return values

@@ -1,4 +1,4 @@
-"""One engine process of a recording: ``python -m conformance.recordings.workload ORDER.json RESULT.json``.
+"""The workload of a recording. It runs in the engine's process, as a class of `harness.engine`.
 
 Traffic that is made to hurt: more requests than the KV pool has room for, aborts in every phase, cache resets, and the
 same prompts again out of the store. Everything is drawn from a generator seeded with the scenario's name.
@@ -13,7 +13,7 @@ from typing import Any
 from conformance.recordings.scenarios import by_name
 from harness.engine import IDLE_BOUND_S, Run
 from harness.plan import BLOCK_SIZE
-from harness.progress import Progress, child_main
+from harness.progress import Progress
 
 VOCABULARY = 512
 MODEL = {
@@ -62,7 +62,8 @@ class Traffic(Run):
             name, prompt + self._tokens(self.draw.randint(5, 90)), self.draw.randint(*self.scenario.new_tokens)
         )
 
-    def run(self) -> None:
+    def run(self) -> dict[str, Any]:
+        started = time.monotonic()
         prompts = [self._wanted(f"r{i}") for i in range(self.scenario.requests)]
         for wave in range(self.scenario.waves):
             if wave:
@@ -75,6 +76,7 @@ class Traffic(Run):
             self._serve()
             if not self.go_idle()[0]:
                 raise TimeoutError(f"the engine is not idle after {IDLE_BOUND_S:g} s")
+        return self.end() | {"served_s": time.monotonic() - started}
 
     def _serve(self) -> None:
         while self.queue or self.live:
@@ -139,14 +141,3 @@ class Traffic(Run):
             return "loading" in phases
         pinned = self.core.scheduler.connector.snapshot()["blocks_pinned"]
         return "running" in phases and "loading" not in phases and not pinned
-
-
-def run(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
-    traffic = Traffic(order, progress)
-    started = time.monotonic()
-    traffic.run()
-    return traffic.end() | {"served_s": time.monotonic() - started}
-
-
-if __name__ == "__main__":
-    child_main(run)

@@ -23,7 +23,7 @@ def cosine_error(**_):
 
 sys.modules["vllm"] = types.SimpleNamespace(LLM=cosine_error)
 sys.modules["vllm.platforms"] = types.SimpleNamespace(current_platform=types.SimpleNamespace(is_cuda=bool))
-from harness.engine import Order, Plan, build
+from harness.engine import Engine, Order, Plan, set_up
 """
 
 
@@ -36,4 +36,4 @@ def cosine_error_after(statement):
 def test_mkl_has_chosen_its_kernels_before_the_model_is_built():
     if cosine_error_after("cosine_error()") < 1e-5:
         pytest.skip("this MKL does not have the less accurate kernel")
-    assert cosine_error_after("build(Order('reference', Plan('model')))") < 1e-6
+    assert cosine_error_after("Engine(set_up(Order('reference', Plan('model'))), None)") < 1e-6

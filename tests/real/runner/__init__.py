@@ -1,7 +1,7 @@
 """kvledger under vLLM's own GPU worker and model runner, with a real Mooncake store. README.md has the method.
 
 cases.py     the models, their flags, and what an engine is asked
-engine.py    one engine's life, in a process of its own
+story.py     the requests that an engine gets, scene by scene
 rank.py      the worker extension that limits the KV cache
 watched.py   the connector that logs its hooks, its fences and its jobs
 touches.py   finds the blocks that the runner reads and writes

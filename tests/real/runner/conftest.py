@@ -131,9 +131,8 @@ def run_engine(variables, flags_of, tmp_path_factory):
         if connector:
             flags["kv_transfer_config"] = CONNECTOR | {"kv_connector_extra_config": SETTINGS | case.settings}
             given[cases.LOGS] = str(folder)
-        return Life(
-            run_module("tests.real.runner.story", {"flags": flags, "scenes": scenes}, folder / "engine", given), folder
-        )
+        order = {"class": "tests.real.runner.story:Story", "flags": flags, "scenes": scenes}
+        return Life(run_module("harness.async_engine", order, folder / "engine", given), folder)
 
     yield run
     subprocess.run([sys.executable, "-m", "kvledger", "store", "stop"], env=own, check=False, timeout=HANG_S)

@@ -1,20 +1,16 @@
-"""One engine's life: `python -m tests.real.runner.story ORDER.json RESULT.json`.
-
-The engine is an `AsyncLLM` with its core in another process, as in `vllm serve`.
-"""
+"""The requests that an engine gets. They run in the engine's process, as a class of `harness.async_engine`."""
 
 import asyncio
 import os
 import pickle
 from pathlib import Path
 
-from vllm import AsyncEngineArgs, SamplingParams
+from vllm import SamplingParams
 from vllm.config import KVTransferConfig
 from vllm.engine.protocol import StreamingInput
 from vllm.sampling_params import RequestOutputKind
-from vllm.v1.engine.async_llm import AsyncLLM
 
-from harness.progress import child_main
+from harness.async_engine import AsyncEngine
 from tests.real.runner.cases import LOGS, LOSES_AN_OBJECT, SAVED, WRITE_BACK, tokens
 from tests.real.runner.judge import of_kind, read_log
 from tests.support.processes import wait_until
@@ -50,23 +46,30 @@ class Request:
             await self._progress.wait_for(lambda: len(self.answer["tokens"]) >= count)
 
 
-class Story:
-    """Each public method but `play` is a scene. The name of a request that must hit begins with "hit"."""
+class Story(AsyncEngine):
+    """Each public method here but `run` is a scene. The name of a request that must hit begins with "hit"."""
 
-    def __init__(self, engine):
-        self._engine = engine
+    def __init__(self, order, progress):
+        flags = order["flags"]
+        if has_connector():
+            flags["kv_transfer_config"] = KVTransferConfig(**flags["kv_transfer_config"])
+        super().__init__(flags, progress)
+        self._scenes = order["scenes"]
         self._requests = {}
 
-    async def play(self, scenes):
-        for scene in scenes:
+    async def run(self):
+        if has_connector():
+            Path(os.environ[LOGS], "config.pickle").write_bytes(pickle.dumps(self.llm.vllm_config))
+        for scene in self._scenes:
             async with asyncio.timeout(SCENE_LIMIT_S):
                 await getattr(self, scene)()
                 await asyncio.gather(*(request.end for request in self._requests.values()))
+        await wait_for_saves()
         return {name: request.answer for name, request in self._requests.items()}
 
     def _ask(self, name, prompt, count, priority=0):
         given = {"prompt_token_ids": prompt} if isinstance(prompt, list) else prompt
-        self._requests[name] = request = Request(self._engine, name, given, count, priority)
+        self._requests[name] = request = Request(self.llm, name, given, count, priority)
         return request
 
     async def save(self):
@@ -107,7 +110,7 @@ class Story:
 
     async def preemption(self):
         """The requests outgrow the cache. Each takes at least 12 steps."""
-        tokens_per_step = 1 + self._engine.vllm_config.num_speculative_tokens
+        tokens_per_step = 1 + self.llm.vllm_config.num_speculative_tokens
         for number, prompt in enumerate([tokens(11, 61), *SAVED[3:6]]):
             self._ask(f"crowd {number}", prompt, 12 * tokens_per_step)
 
@@ -120,9 +123,9 @@ class Story:
     async def pause(self):
         """vLLM takes the blocks of the running request, and empties its own cache. The reference keeps its cache."""
         await self._ask("hit before the pause", SAVED[3], 24).has_tokens(2)
-        await self._engine.pause_generation(mode="keep", clear_cache=has_connector())
+        await self.llm.pause_generation(mode="keep", clear_cache=has_connector())
         self._ask("hit after the pause", SAVED[1], 2)
-        await self._engine.resume_generation()
+        await self.llm.resume_generation()
 
     async def streaming_input(self):
         """A session begins with a hit. A later request repeats the session, and finds it after vLLM's cache is emptied."""
@@ -137,7 +140,7 @@ class Story:
         await session.end
         await wait_for_saves()
         if has_connector():
-            assert await self._engine.reset_prefix_cache()
+            assert await self.llm.reset_prefix_cache()
         kept = session.answer["tokens"][: count - 1]  # vLLM drops the last token before the next input
         self._ask("hit on a session's blocks", first + kept + second, 2)
 
@@ -153,22 +156,3 @@ async def wait_for_saves():
 
     if has_connector():
         await asyncio.to_thread(wait_until, is_idle, pause_s=0.1)
-
-
-async def live(order):
-    flags = order["flags"]
-    if has_connector():
-        flags["kv_transfer_config"] = KVTransferConfig(**flags["kv_transfer_config"])
-    engine = AsyncLLM.from_engine_args(AsyncEngineArgs(**flags))
-    try:
-        if has_connector():
-            Path(os.environ[LOGS], "config.pickle").write_bytes(pickle.dumps(engine.vllm_config))
-        answers = await Story(engine).play(order["scenes"])
-        await wait_for_saves()
-    finally:
-        engine.shutdown()
-    return answers
-
-
-if __name__ == "__main__":
-    child_main(lambda order, _: asyncio.run(live(order)))

@@ -17,10 +17,8 @@ MODULES = (
     "kvledger.cli.verify.server",
     "harness.engine",
     "harness.async_engine",
-    "demo.chaos_traffic",
     "vllm.",
     "tests.real.e2e.",
-    "tests.real.runner.story",
 )
 """The beginnings of the modules that run an engine. vLLM starts its other processes through `multiprocessing`."""
 

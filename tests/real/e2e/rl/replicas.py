@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from harness.children import running_child
+from harness.children import running_module
 from harness.serving import START_TIMEOUT_S
 from kvledger.local_store.attachment import running_local_store
 from tests.real.e2e.rl.weights import BLOCK, Run
@@ -44,7 +44,7 @@ TOLERANCE = 0.0002
 
 
 class Call(NamedTuple):
-    """A method of vLLM's `AsyncLLM` or of `engine.Calls`, and its arguments."""
+    """A method of vLLM's `AsyncLLM` or of the harness's `AsyncEngine`, and its arguments."""
 
     name: str
     options: dict[str, Any]
@@ -58,10 +58,6 @@ def in_ranks(method: str, *arguments: Any) -> Call:
     return call("collective_rpc", method=method, args=arguments)
 
 
-class CallError(Exception):
-    """vLLM has raised an exception."""
-
-
 @dataclass(frozen=True)
 class Answer:
     tokens: list[int]
@@ -73,25 +69,23 @@ class Answer:
 
 
 class Engine(contextlib.ExitStack):
-    """A process of `engine.py`."""
+    """A process of `harness.async_engine`."""
 
     def __init__(self, arguments: dict[str, Any], variables: dict[str, str], log: Path) -> None:
         super().__init__()
         self.log = log
-        self._command = ["-m", "harness.async_engine", json.dumps(arguments)]
+        self._arguments = arguments
         self._variables = environment(**variables)
         self.restart()
 
     def restart(self) -> None:
         self.close()
-        self._child = self.enter_context(running_child(self.log.stem, self._command, self._variables, self.log))
-        self._child.ask(call("has_work")._asdict(), START_TIMEOUT_S)
+        child = running_module("harness.async_engine", self._arguments, self.log.with_suffix(""), self._variables)
+        self._child = self.enter_context(child)
+        self._child.call("has_work", {}, START_TIMEOUT_S)
 
     def do(self, name: str, **options: Any) -> Any:
-        reply = self._child.ask(Call(name, options)._asdict(), HANG_S)
-        if reply["event"] == "error":
-            raise CallError(f"{reply['value']}see {self.log}")
-        return reply["value"]
+        return self._child.call(name, options, HANG_S)
 
     def send(self, prompt: list[int], tokens: int = NEW_TOKENS, **fields: Any) -> str:
         return self.do("send", prompt=prompt, tokens=tokens, **fields)

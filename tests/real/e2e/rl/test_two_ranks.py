@@ -2,9 +2,10 @@
 
 import pytest
 
+from harness.children import CallError
 from harness.serving import ledger
 from tests.real.e2e.rl.frameworks import RESET, nemo_separate
-from tests.real.e2e.rl.replicas import ENDLESS, CallError, assert_right, hits, in_ranks, replay
+from tests.real.e2e.rl.replicas import ENDLESS, assert_right, hits, in_ranks, replay
 from tests.real.e2e.rl.weights import FULL_HIT, WIDTH
 from tests.support.releases import since
 
