@@ -18,6 +18,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.worker import selftest
 from kvledger.worker.selftest import MOST_BYTES, batch_bytes, check_round_trip
 from tests.support import ranks
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 
 MIB = 1 << 20
@@ -135,9 +136,9 @@ def test_an_owner_that_is_never_reached_is_named_although_other_owners_work(rank
 @pytest.mark.parametrize("mode", ["staged"])
 def test_the_retries_of_some_cache_groups_leave_the_next_group_its_time(rank, monkeypatch):
     """With an unreachable owner each group repeats its puts, and a real put may take seconds to fail."""
-    slept, allowed = [], []
-    monkeypatch.setattr(selftest, "time", SimpleNamespace(sleep=slept.append))
-    monkeypatch.setattr(selftest, "running_time", lambda: sum(slept))
+    clock, allowed = FakeClock(), []
+    monkeypatch.setattr(selftest, "time", SimpleNamespace(sleep=clock.sleep))
+    monkeypatch.setattr(selftest, "running_time", clock)
     monkeypatch.setattr(selftest, "call_within", lambda _name, call, limit_s: allowed.append(limit_s) or call())
     layouts = rank.threads.save.context.objects.layouts
     for group in (1, 2):

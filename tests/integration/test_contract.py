@@ -7,6 +7,7 @@ import pytest
 from harness.faults import Fault
 from kvledger.protocol import Kind
 from kvledger.runtime import background
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.ranks import hold
 
@@ -202,7 +203,7 @@ def test_a_request_that_waits_for_a_shared_block_looks_again_when_the_retry_is_d
         engine.add(name, PROMPT_A, max_tokens=8)
 
     def looks_after_step(now: float) -> int:
-        side._clock = lambda: now
+        side._clock = FakeClock(now)
         engine.step()
         return sum(side.snapshot()["declined"][reason] for reason in ("in_flight", "known"))
 

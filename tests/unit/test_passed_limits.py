@@ -27,6 +27,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.tiers import old_store
 from kvledger.tiers import watched as watched_module
 from kvledger.tiers.kinds import tiers_of
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.watched import for_lookups
 
@@ -62,58 +63,56 @@ def master(monkeypatch):
 
 
 @pytest.fixture
-def now(monkeypatch):
+def clock(monkeypatch):
     """The clock of each `Health` that the folder's users make."""
-    time = [0.0]
-    monkeypatch.setattr(
-        watched_module, "Health", lambda faults, clock=None, **limits: Health(faults, lambda: time[0], **limits)
-    )
-    return time
+    fake = FakeClock()
+    monkeypatch.setattr(watched_module, "Health", lambda faults, clock=None, **limits: Health(faults, fake, **limits))
+    return fake
 
 
 # -- pauses ----------------------------------------------------------------
 
 
 def test_the_store_pauses_as_its_settings_say_and_never_longer_than_the_longest_break():
-    now = [0.0]
-    health = join.store_health(settings(breaker_failures=4, breaker_open_s=7), "rank 0", lambda: now[0])
+    clock = FakeClock()
+    health = join.store_health(settings(breaker_failures=4, breaker_open_s=7), "rank 0", clock)
     pauses = []
     for _ in range(8):
         health.failed("store")
-        begin = now[0]
+        begin = clock.now
         while not health.allow("store"):
-            now[0] += 1
-        pauses.append(now[0] - begin)
+            clock.now += 1
+        pauses.append(clock.now - begin)
     assert pauses == [0, 0, 0, 7, 14, 28, LONGEST_BREAK_S, LONGEST_BREAK_S]
 
 
-def test_a_folder_rests_equally_long_after_each_failed_write(now, tmp_path):
+def test_a_folder_rests_equally_long_after_each_failed_write(clock, tmp_path):
     tier = for_lookups(DiskTier(tmp_path), Faults("rank 0"))
     for _ in range(3):
         tier.keep_up(mock.Mock(side_effect=OSError))
-        now[0] += watched_module.WRITE_REST_S - 0.25
+        clock.now += watched_module.WRITE_REST_S - 0.25
         assert tier.rests()
-        now[0] += 0.25
+        clock.now += 0.25
         assert not tier.rests()
 
 
-def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(now, tmp_path, monkeypatch):
+def test_a_silent_folder_gets_two_silences_and_then_rests_for_ten(clock, tmp_path, monkeypatch):
     late = mock.Mock(side_effect=LateError(mock.Mock(add_done_callback=lambda done: done(late.side_effect.answer)), 0))
     monkeypatch.setattr(health_module, "call_within", late)
     questions = for_lookups(DiskTier(tmp_path), Faults("lookups"), 24.0)
     asked_at = []
-    for now[0] in range(70):
+    for clock.now in range(70):
         questions.search(mock.Mock(), mock.Mock())
-        asked_at += [now[0]] * (late.call_count - len(asked_at))
+        asked_at += [clock.now] * (late.call_count - len(asked_at))
     assert (asked_at, late.call_args.args[2]) == ([0, 30, 60], 6.0)
 
 
-def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(now, tmp_path):
+def test_a_folder_that_raises_is_a_miss_and_a_folder_that_answers_ends_its_pause(clock, tmp_path):
     questions = for_lookups(DiskTier(tmp_path), faults := Faults("lookups"), 24.0)
     find = mock.Mock(side_effect=[OSError, None, None, None])
     questions.search(find, mock.Mock())
     questions.health.failed("disk lookup")
-    now[0] = 30
+    clock.now = 30
     for _ in range(3):
         questions.search(find, mock.Mock())
     assert (find.call_count, faults.counts()) == (4, {"disk lookup OSError": 1})
@@ -195,7 +194,7 @@ def hanging_renewer(**fault):
         give_way=lambda: None,
         faults=faults,
         meter=Meter(),
-        clock=lambda: 0.0,
+        clock=FakeClock(),
     )
     keep(renewer, 0)
     try:

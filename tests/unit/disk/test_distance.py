@@ -8,18 +8,19 @@ import pytest
 
 from kvledger.disk import distance as module
 from kvledger.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, UNTIMED_CALLS, Call, Distance
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 
 
 @pytest.fixture
 def disk(tmp_path, monkeypatch):
     def call(seconds, answer=True):
-        made.now += seconds
+        made.clock.now += seconds
         return answer
 
-    made = SimpleNamespace(now=0.0, call=call, distance=Distance(tmp_path))
-    monkeypatch.setattr(module, "time", SimpleNamespace(thread_time=lambda: 0.0))
-    monkeypatch.setattr(module, "running_time", lambda: made.now)
+    made = SimpleNamespace(clock=FakeClock(), call=call, distance=Distance(tmp_path))
+    monkeypatch.setattr(module, "time", SimpleNamespace(thread_time=FakeClock()))
+    monkeypatch.setattr(module, "running_time", made.clock)
     monkeypatch.setattr(module.place, "is_networked", lambda _: False)
     return made
 
@@ -44,7 +45,7 @@ def test_slow_reads_count_although_names_are_fast_and_large_reads_may_take_their
 def test_a_short_round_trip_gets_few_calls_and_a_disk_that_is_fast_again_gets_no_threads(disk):
     disk.distance.each(disk.call, [0.0002] * SLOW_CALLS)
     assert 1 < disk.distance.in_flight(Call.NAME) < 10
-    disk.now += 2
+    disk.clock.now += 2
     assert set(disk.distance.each(lambda _: threading.get_ident(), range(99))) == {threading.get_ident()}
     assert not disk.distance.is_far()
 

@@ -13,6 +13,7 @@ from kvledger.errors import StoreError
 from kvledger.mooncake import placement
 from kvledger.mooncake.client import Location
 from kvledger.mooncake.placement import REFRESH_S, Placement, Segment, order_of_owners
+from tests.support.clock import FakeClock
 from tests.support.ledgers import make_job
 from tests.unit.worker.ranks import Rank
 
@@ -30,7 +31,7 @@ class Cluster:
     """The block "x" lies with another owner in each epoch, as long as that owner is there."""
 
     def __init__(self, keys, owners):
-        self.owners, self.answers, self.now = owners, True, 0.0
+        self.owners, self.answers, self.clock = owners, True, FakeClock()
         self.holders = {keys.object_key(shard=0, name=b"x", epoch=e): FLEET[2 * n] for n, e in enumerate(EPOCHS)}
 
     def exists(self, keys):
@@ -53,7 +54,7 @@ class Cluster:
 def test_a_put_follows_the_owners_and_the_epoch_of_today(owners, events):
     context = Rank().context
     cluster = Cluster(context.objects.key_space, owners)
-    with mock.patch.multiple(placement, call_in_thread=cluster.ask, real_time=lambda: cluster.now):
+    with mock.patch.multiple(placement, call_in_thread=cluster.ask, real_time=cluster.clock):
         context.store.calls.placement = Placement("master", cluster, 0)
         for name, *arguments in events:
             if name == "put":
@@ -65,5 +66,5 @@ def test_a_put_follows_the_owners_and_the_epoch_of_today(owners, events):
                 continue
             cluster.answers = name == "owners"
             cluster.owners = arguments[0] if cluster.answers else cluster.owners
-            cluster.now += REFRESH_S + 1
+            cluster.clock.now += REFRESH_S + 1
             context.store.calls.owners_for(make_job(1))  # this put starts the question, and the next put has the answer

@@ -16,6 +16,7 @@ from kvledger.mooncake.reconnecting import ReconnectingClient, Route
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.runtime.times import JOIN_AGAIN_S, REJOIN_CLOSE_TIMEOUT_S, WATCH_EVERY_S
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
@@ -171,7 +172,7 @@ def test_a_failed_join_is_repeated_only_after_its_pause(backend, monkeypatch, st
     client = watch(None, **{"join": lambda: backend, step: failing})
     tries = []
     for now in (100, 99 + JOIN_AGAIN_S, 100 + JOIN_AGAIN_S):
-        monkeypatch.setattr(reconnecting, "real_time", lambda now=now: now)
+        monkeypatch.setattr(reconnecting, "real_time", FakeClock(now))
         client.check()
         tries.append(failing.call_count)
     assert (tries, faults_of(client)) == ([1, 1, 2], {"store not joined": 2})

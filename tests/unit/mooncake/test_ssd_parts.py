@@ -12,6 +12,7 @@ from kvledger.mooncake import native, ssd_parts
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.ssd_parts import Part, PartReader
 from kvledger.settings.loading import load_settings
+from tests.support.clock import FakeClock
 
 OBJECT = b"12345678"
 
@@ -32,13 +33,13 @@ def test_one_buffer_serves_many_reads_but_no_part_beyond_the_object():
 
 
 def test_a_buffer_that_may_get_late_bytes_rests_and_counts_against_the_limit():
-    now = 0
-    reader, store = PartReader(len(OBJECT), 120, lambda: now), FaultyStore(MemoryStore({"key": OBJECT}))
+    clock = FakeClock()
+    reader, store = PartReader(len(OBJECT), 120, clock), FaultyStore(MemoryStore({"key": OBJECT}))
     store.add(Fault(operation="get", code=Code.TRANSFER_FAIL))
     assert read(reader, store, 0) == (Code.TRANSFER_FAIL, b"..")
     store.clear()
     assert read(reader, store, 0) == (Code.NO_AVAILABLE_HANDLE, b"..")
-    now = 120
+    clock.now = 120
     assert read(reader, store, 0) == (2, b"12")
 
 
@@ -97,13 +98,13 @@ def test_refused_memory_does_not_count_against_the_limit():
 
 
 def test_after_an_exception_the_buffer_rests_for_the_whole_quarantine_and_outlives_its_reader():
-    now = 1000
-    reader, store = PartReader(8, 120, lambda: now), faulty(error=RuntimeError())
+    clock = FakeClock(1000)
+    reader, store = PartReader(8, 120, clock), faulty(error=RuntimeError())
     with pytest.raises(RuntimeError):
         read_all(reader, store, "a")
-    now = 1119
+    clock.now = 1119
     assert read_all(reader, store, "a") == [Code.NO_AVAILABLE_HANDLE]
-    now = 1120
+    clock.now = 1120
     assert read_all(reader, store, "a") == [2]
     assert store.registered.keys() <= {ctypes.addressof(buffer.memory) for buffer in ssd_parts._NEVER_FREED}
 

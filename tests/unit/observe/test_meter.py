@@ -4,20 +4,12 @@ import pytest
 
 from kvledger.observe import metrics
 from kvledger.observe.meter import INTERVAL_S, Figures, Meter, merge
-
-
-class Clock:
-    """A clock that moves only when told."""
-
-    now = 100.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.clock import FakeClock
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
+def clock() -> FakeClock:
+    return FakeClock(100.0)
 
 
 @pytest.fixture

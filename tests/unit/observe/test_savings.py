@@ -9,12 +9,9 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.observe.savings import Savings, TokenTime
 from kvledger.protocol import Result
+from tests.support.clock import FakeClock
 
 Plain: Any = SimpleNamespace
-
-
-def at(now: float) -> Any:
-    return lambda: now
 
 
 def step(*tokens: int, drafts: int = 0) -> Any:
@@ -40,27 +37,27 @@ def step(*tokens: int, drafts: int = 0) -> Any:
 def test_the_time_of_a_prompt_token(steps, seconds):
     timer = TokenTime(1)
     for number, (output, took) in enumerate(steps):
-        timer.begin(output, at(100 * number))
-        timer.end(at(100 * number + took))
+        timer.begin(output, FakeClock(100 * number))
+        timer.end(FakeClock(100 * number + took))
     assert timer.seconds == seconds
 
 
 def test_a_step_in_flight_is_not_timed_while_it_waits():
     timer = TokenTime(2)
-    timer.begin(step(1), at(0))
+    timer.begin(step(1), FakeClock(0))
     for now in range(5):
-        timer.begin(step(1000), at(now))
-        timer.end(at(now + 1))
+        timer.begin(step(1000), FakeClock(now))
+        timer.end(FakeClock(now + 1))
     assert timer.seconds == 0.001
 
 
 def test_the_wait_for_a_decode_step_does_not_count_either():
     timer = TokenTime(2)
     for now in range(0, 30, 10):
-        timer.begin(step(1), at(now))
-        timer.begin(step(1000), at(now))
-        timer.end(at(now + 5))
-        timer.end(at(now + 6))
+        timer.begin(step(1), FakeClock(now))
+        timer.begin(step(1000), FakeClock(now))
+        timer.end(FakeClock(now + 5))
+        timer.end(FakeClock(now + 6))
     assert timer.seconds == 0.001
 
 
@@ -79,7 +76,7 @@ def test_only_a_load_that_is_used_saves_time(end, saved):
 
 
 def test_a_hit_of_a_request_that_ends_in_its_first_step_is_told_before_the_engine_rests():
-    meter = Meter(lambda: 0.0)
+    meter = Meter(FakeClock())
     meter.on = True
     savings = Savings(meter, Plain(prefix_cache_stats=Plain(hits=32, preempted_hits=0)), TokenTime(1))
     assert meter.is_due(busy=False)

@@ -7,20 +7,12 @@ import pytest
 from kvledger.mooncake.answers import count_bad_answers
 from kvledger.mooncake.codes import Code
 from kvledger.runtime.faults import Faults
-
-
-class Clock:
-    """A clock that moves only when told."""
-
-    now = 0.0
-
-    def __call__(self) -> float:
-        return self.now
+from tests.support.clock import FakeClock
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
+def clock() -> FakeClock:
+    return FakeClock()
 
 
 @pytest.fixture

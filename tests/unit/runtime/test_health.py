@@ -10,37 +10,38 @@ from kvledger.runtime import background
 from kvledger.runtime.background import LateError
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
 
 @pytest.fixture
-def now():
-    return [0.0]
+def clock():
+    return FakeClock()
 
 
 @pytest.fixture
-def health(now):
-    return Health(Faults("rank 0"), lambda: now[0], failures=2, pause_s=1.0, longest_s=5.0)
+def health(clock):
+    return Health(Faults("rank 0"), clock, failures=2, pause_s=1.0, longest_s=5.0)
 
 
-def test_failures_in_a_row_pause_only_their_kind_until_one_trial_works(health, now):
+def test_failures_in_a_row_pause_only_their_kind_until_one_trial_works(health, clock):
     health.failed("store")
     health.worked("load")
     assert health.allow("store")
     health.failed("store")
     assert (health.allow("store"), health.allow("load")) == (False, True)
-    now[0] = 1.0
+    clock.now = 1.0
     assert [health.allow("store") for _ in range(2)] == [True, False]
     health.worked("store")
     assert (health.is_up("store"), health.faults.counts()) == (True, {})
     assert health.faults.transitions() == {f"store breaker {did}": 1 for did in ("opened", "probes", "closed")}
 
 
-def test_a_lost_master_gets_no_trial_and_its_return_ends_each_pause(health, now):
+def test_a_lost_master_gets_no_trial_and_its_return_ends_each_pause(health, clock):
     health.failed("store", silent=True)
     health.lose()
-    now[0] = 100.0
+    clock.now = 100.0
     assert (health.allow("store"), health.allow("load")) == (False, False)
     health.regain(0)
     assert health.is_up("store")
@@ -88,28 +89,28 @@ def verdicts(health, kind="store"):
 UP, AWAY = (True, False, False, True), (False, True, True, False)
 
 
-def test_each_question_has_its_answer_in_each_state(health, now):
+def test_each_question_has_its_answer_in_each_state(health, clock):
     assert verdicts(health) == UP
     health.failed("store")
     assert (verdicts(health), health.faults.transitions()) == ((True, True, False, True), {})
     health.failed("store")
     assert (verdicts(health), verdicts(health, "load")) == (AWAY, UP)
-    now[0] = 1.0
+    clock.now = 1.0
     assert verdicts(health) == (False, True, False, True)
     health.lose()
     assert (verdicts(health, "load"), health.hangs) == (AWAY, False)
 
 
 @pytest.mark.parametrize(("longest_s", "pauses"), [(5.0, [1, 2, 4, 5, 5]), (0.0, [1] * 5)])
-def test_each_failed_trial_doubles_the_pause_up_to_the_longest_and_a_success_begins_anew(now, longest_s, pauses):
-    health = Health(Faults("rank 0"), lambda: now[0], pause_s=1.0, longest_s=longest_s)
+def test_each_failed_trial_doubles_the_pause_up_to_the_longest_and_a_success_begins_anew(clock, longest_s, pauses):
+    health = Health(Faults("rank 0"), clock, pause_s=1.0, longest_s=longest_s)
     for pause_s in pauses * 2:
         health.failed("store")
-        now[0] += pause_s - 0.25
+        clock.now += pause_s - 0.25
         assert not health.allow("store")
-        now[0] += 0.25
+        clock.now += 0.25
         assert health.allow("store")
-        if now[0] == sum(pauses):
+        if clock.now == sum(pauses):
             health.worked("store")
 
 
@@ -151,9 +152,9 @@ def test_a_tier_is_away_until_its_last_late_call_has_ended_in_any_way(health, en
     assert verdicts(health) == UP
 
 
-def test_a_late_call_gives_no_trial_and_its_end_ends_no_pause(health, now):
+def test_a_late_call_gives_no_trial_and_its_end_ends_no_pause(health, clock):
     health.failed("store", silent=True)
-    now[0] = 1.0
+    clock.now = 1.0
     with late_call(health):
         assert verdicts(health) == AWAY
     assert [health.allow("store") for _ in range(2)] == [True, False]

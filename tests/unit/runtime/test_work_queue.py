@@ -12,6 +12,7 @@ from kvledger.runtime import work_queue
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.work_queue import WorkQueue
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
@@ -165,7 +166,7 @@ def test_later_work_that_is_dropped_does_not_end_a_wait_for_earlier_work(held, m
 
 def test_each_wait_ends_at_its_own_time(held, monkeypatch):
     queue, _, _ = held
-    monkeypatch.setattr(work_queue, "real_time", lambda: 100.0)
+    monkeypatch.setattr(work_queue, "real_time", FakeClock(100.0))
     monkeypatch.setattr(queue._changed, "wait_for", wait_for := mock.Mock())
     queue.wait(7.0)
     for queue.due_at in (103.0, math.inf):

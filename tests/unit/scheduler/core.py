@@ -19,6 +19,7 @@ from kvledger.scheduler.upkeep import Store
 from kvledger.settings.loading import load_settings
 from kvledger.vllm_glue.engine import Engine
 from tests.support import ledgers, plans
+from tests.support.clock import FakeClock
 
 BLOCK, TABLE_BLOCKS, POOL_BLOCKS = 4, 6, 80
 FULL = plans.full()
@@ -64,7 +65,7 @@ class Core:
             may_save=may_save,
             decoded_only=decoded_only,
             recorder=recorder,
-            clock=lambda: 0.0,
+            clock=FakeClock(),
             engine=engine,
             store=Store(),
         )

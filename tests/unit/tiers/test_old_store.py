@@ -20,6 +20,7 @@ from kvledger.settings.place import decided, settings_here
 from kvledger.tier import Rows
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import KEYS_PER_READ, WatchedTier
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
@@ -33,7 +34,7 @@ class Old(WatchedTier):
     """Has the objects "a" and "b". The test moves the clock, and by default runs the watch's rounds with `check`."""
 
     def __init__(self, exits, **given):
-        self.now = 0.0
+        self.clock = FakeClock()
         self.backend = MemoryStore(dict.fromkeys("ab", DATA))
         self.client = FaultyStore(self.backend, label=lambda *call: call)
         self.join = mock.Mock(return_value=self.client)
@@ -44,8 +45,8 @@ class Old(WatchedTier):
         usual = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "breaker_open_s": 3600}
         self.settings = load_settings(usual | given, {})
         (tier,) = tiers_of(self.settings, self.join)
-        tier._buffers._clock = lambda: self.now
-        super().__init__(tier, self.settings, self.faults, self.meter, "0", lambda: self.now)
+        tier._buffers._clock = self.clock
+        super().__init__(tier, self.settings, self.faults, self.meter, "0", self.clock)
         exits.callback(self.close, 0.0)
 
     def hits(self, key="a") -> bool:
@@ -192,7 +193,7 @@ def test_a_silent_get_keeps_the_store_away_although_its_master_answers(old):
     gate = old.hold("get")
     read = call_in_thread("reader", old.hits)
     assert gate.reached.wait(HANG_S)
-    old.now += 2 * old.settings.silence_timeout_s
+    old.clock.now += 2 * old.settings.silence_timeout_s
     old.note_silence()
     old.check()
     assert (old.finds(), old.faults.counts()) == (False, UNAVAILABLE)
@@ -299,6 +300,6 @@ def test_an_owner_that_keeps_failing_cannot_fill_the_ranks_memory(exits):
         old.read(["a"], Rows.new(1, 64 << 10))
         old.check()
     assert sum(old.backend.registered.values()) == 1 << 20
-    old.now += old.settings.quarantine_s
+    old.clock.now += old.settings.quarantine_s
     old.check()
     assert old.hits("b")

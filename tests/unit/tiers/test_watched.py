@@ -26,6 +26,7 @@ from kvledger.tiers.watched import (
     WRITE_REST_S,
     WatchedTier,
 )
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 
@@ -68,7 +69,7 @@ class Watched(WatchedTier):
     """The test moves the clock, makes the tier's `calls` fail, and runs the watch's rounds with `check`."""
 
     def __init__(self, exits, *, is_disk=True, labels=("3",), **given):
-        self.now = 100.0
+        self.clock = FakeClock(100.0)
         self.shelf = Shelf()
         self.calls = mock.Mock(wraps=self.shelf)
         self.calls.configure_mock(name="shelf", setting="shelf_dir", place="/shelf", is_disk=is_disk)
@@ -83,15 +84,12 @@ class Watched(WatchedTier):
         exits.callback(self.released.set)
         super().__init__(self.calls, self.settings, self.faults, self.meter, *labels, clock=self.clock)
 
-    def clock(self) -> float:
-        return self.now
-
     def hang(self, *_):
         assert self.released.wait(HANG_S)
         return WORKS
 
     def take_two_seconds(self, *_, **__):
-        self.now += 2
+        self.clock.now += 2
         return WORKS
 
     def sizes(self, keys) -> list[int | OSError | None]:
@@ -198,7 +196,7 @@ def test_after_a_late_answer_the_lookups_of_a_disk_rest_but_its_reads_go_on(watc
     tier.released.set()
     wait_until(lambda: not tier.health.hangs)
     for is_over in (False, True):
-        tier.now += LOOKUP_REST * ANSWER_SHARE * SHORT_S / 2
+        tier.clock.now += LOOKUP_REST * ANSWER_SHARE * SHORT_S / 2
         assert tier.finds() == is_over
     assert tier.finds()
     assert tier.faults.transitions()["shelf lookup breaker closed"] == 1
@@ -300,7 +298,7 @@ def test_a_read_is_silent_after_the_limit_and_the_time_for_its_bytes(watched, ca
 
     def slow_read(*_):
         for seconds in (tier.settings.silence_timeout_s + 1, 1, 1):
-            tier.now += seconds
+            tier.clock.now += seconds
             tier.note_silence()
             faults.append(tier.faults.counts())
         return WORKS
@@ -345,7 +343,7 @@ def test_after_a_failed_write_only_upkeep_rests_and_then_tries_again(watched, tr
     for _ in range(2):
         assert tier.keep_up(lambda: tier.put(key)) is None
         assert tier.finds()
-        tier.now += WRITE_REST_S / 2
+        tier.clock.now += WRITE_REST_S / 2
     assert tier.faults.counts() == {"shelf error": 1}
     tier.keep_up(lambda: tier.put(key))
     assert tier.rests() == rests
@@ -414,7 +412,7 @@ def test_the_watch_tries_again_after_each_failure_but_a_refusal(watched, error, 
 def test_the_tier_stays_away_while_a_call_is_silent(watched):
     tier = watched(is_disk=False)
     with tier.silence.call():
-        tier.now += tier.settings.silence_timeout_s
+        tier.clock.now += tier.settings.silence_timeout_s
         tier.note_silence()
         tier.check()
         assert not tier.finds()

@@ -6,6 +6,7 @@ from unittest import mock
 from harness.faults import FaultyStore, Gate
 from harness.memory_store import MemoryStore
 from kvledger.mooncake.reconnecting import ReconnectingClient
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.tiers import TieredRank, Tiers
@@ -28,12 +29,12 @@ class NotingStore(FaultyStore):
 
 class KeptRank(TieredRank):
     def __init__(self, root, exits):
-        self.now, self._exits = 0.0, exits
+        self.clock, self._exits = FakeClock(), exits
         backend = MemoryStore()
         self.store = NotingStore(backend)
         self.tiers = Tiers(root, backend.objects, MemoryStore(backend.objects), exits)
         with mock.patch.object(ReconnectingClient, "start"):
-            super().__init__(self.tiers.settings, self.store, lambda: self.now)
+            super().__init__(self.tiers.settings, self.store, self.clock)
         exits.callback(self.side.close)
         self.side.keepers[0].writes.wait(HANG_S)  # otherwise a test would race with the start of the writer
 

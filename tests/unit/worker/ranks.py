@@ -22,6 +22,7 @@ from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.threads.base import TransferThreads
+from tests.support.clock import FakeClock
 from tests.support.ledgers import make_job
 
 SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB", "transfer_timeout_s": 10}, {})
@@ -76,7 +77,7 @@ class Rank:
         )
 
     def _build(self, settings: Settings, layers: list[torch.Tensor], shards: int, **key_fields: Any) -> None:
-        self.now = 0.0
+        self.clock = FakeClock()
         self.backend = MemoryStore()
         self.store = faulty(self.backend)
         keys = KeySpace(namespace="n", heads=Heads(4, shards), **key_fields)
@@ -103,9 +104,6 @@ class Rank:
     def calls(self) -> list[tuple[str, list[int]]]:
         """The operation and the blocks of each question, put and get."""
         return [(name, [*map(block_of, keys)]) for name, keys in self.store.asked if name != "remove"]
-
-    def clock(self) -> float:
-        return self.now
 
     def start(self, kind: Kind, blocks: tuple[int, ...], job_id: int = 1, **fields: Any) -> Job:
         """A running job. A block's name is its number."""

@@ -11,6 +11,7 @@ from kvledger.disk.tier import DiskTier
 from kvledger.keys import SEALED, Heads, KeySpace, mark
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.secret import Secret
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.unit.scheduler.lookup.services import make_service
 
@@ -51,7 +52,7 @@ def start():
     with ExitStack() as stack:
 
         def start(master, space, tiers=()):
-            service = make_service(master, lambda: 0.0, tiers, keys=space, shards=SHARDS)
+            service = make_service(master, FakeClock(), tiers, keys=space, shards=SHARDS)
             stack.callback(service.close, HANG_S)
             return service
 

@@ -32,6 +32,7 @@ from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import engine as glue
+from tests.support.clock import FakeClock
 from tests.support.contexts import make_context
 from tests.support.dict_tier import DictTier
 from tests.support.ledgers import OTHER, done, load, make_job, make_ledger, settle, store
@@ -62,15 +63,15 @@ class Engine:
         budget: int = 0,
         **settings: Any,
     ) -> None:
-        self.now, self.store, self.ledger, self.meter = 100.0, Store(), make_ledger("other"), Meter()
+        self.clock, self.store, self.ledger, self.meter = FakeClock(100.0), Store(), make_ledger("other"), Meter()
         self.meter.on = True
         self.forgotten: list[tuple[Any, ...]] = []
         self.a, self.b = make_request("a"), make_request("b")
-        self.service = make_service(self.store, lambda: self.now, tiers=[folder] if folder else tiers)
+        self.service = make_service(self.store, self.clock, tiers=[folder] if folder else tiers)
         self.folder = folder
         self.state = cache(HitState)
         plan, settings = plan or make_plan(), {"lookup_wait_s": HANG_S, **settings}
-        shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": lambda: self.now}
+        shared: Any = {"settings": Settings(**settings), "plan": plan, "ledger": self.ledger, "clock": self.clock}
         context = make_context(
             **shared, meter=self.meter, engine=glue.Engine(glue.Facts(has_prefix_cache=shares_loads))
         )
@@ -219,7 +220,7 @@ def test_bad_blocks_and_blocks_of_format_1_are_forgotten_at_the_end_of_their_loa
     e, job = make(), make_job(1, Kind.LOAD, forms=(Form(1), Form()))
     e.match(e.a)
     e.hits.emitted(e.accept(e.a, 8), job)
-    e.now = 101.0
+    e.clock.now = 101.0
     e.end_load(1, forms=job.forms)
     assert e.forgotten == [([b"b"], 101.0, [b"b"]), ([b"a"], 101.0, ())]
 
@@ -279,7 +280,7 @@ def test_a_hit_is_declined_by_the_time_of_the_slowest_rank_and_not_by_the_wait(m
         assert e.match(e.a) == HIT
         job = make_job(job_id, Kind.LOAD)
         e.hits.emitted(e.accept(e.a, 20), job)
-        e.now += 9  # the steps of other requests
+        e.clock.now += 9  # the steps of other requests
         for seconds in rank_s:
             e.hits.took(job_id, seconds)
         e.hits.loaded(Settled(job=job, request_id="a", current=True, result=Result.DONE, bad=()))
@@ -365,7 +366,7 @@ def test_each_wait_for_another_load_has_its_own_limit(make):
     e.begin_load()
     for _ in range(2):
         assert e.match(e.b) == LATER
-        e.now += 1
+        e.clock.now += 1
         assert e.match(e.b) == HIT
         e.accept(e.b, 0)
 
@@ -400,7 +401,7 @@ def test_a_lookup_times_out_even_if_the_timeout_is_longer_than_an_answer_is_vali
     e.store.gate.close()
     for _ in range(int(TIMEOUT_S)):
         assert e.match(e.a) == LATER
-        e.now += 1
+        e.clock.now += 1
     assert (e.match(e.a), e.service.counters.asked) == (NO_HIT, 1)
 
 
@@ -408,12 +409,12 @@ def test_an_answer_is_valid_from_its_arrival_on(make):
     e = make(lookup_wait_s=0.0)
     e.store.gate.close()
     assert e.match(e.a) == LATER
-    e.now += 2 * ANSWER_VALID_S
+    e.clock.now += 2 * ANSWER_VALID_S
     e.store.gate.open()
     e.await_answers()
     assert e.match(e.a) == HIT
     e.store.gate.close()
-    e.now += ANSWER_VALID_S
+    e.clock.now += ANSWER_VALID_S
     assert e.match(e.a) == LATER
 
 
@@ -425,13 +426,13 @@ def test_after_the_first_timeout_no_request_waits_for_a_frozen_store(make, looku
     e.hits.arrived(e.state(e.a))
     e.hits.new_step()
     assert e.store.gate.reached.wait(HANG_S)
-    e.now += TIMEOUT_S
+    e.clock.now += TIMEOUT_S
     e.hits.arrived(e.state(e.b))
     e.hits.new_step()
     assert (e.match(e.a), e.match(e.b)) == (NO_HIT, NO_HIT)
     for name in "cde":
         assert e.match(make_request(name)) == NO_HIT
-        e.now += OPEN_S
+        e.clock.now += OPEN_S
     assert (e.service.counters.timed_out, e.service.counters.refused) == (1, 4)
     e.store.gate.open()
     wait_until(lambda: "lookup breaker closed" in e.service.snapshot()["breakers"])
@@ -521,7 +522,7 @@ def test_only_a_finished_lookup_has_a_time(make):
     assert e.state(e.a).lookup_s == 0
     e.store.gate.close()
     assert (e.reason(e.a), e.state(e.a).lookup_s) == (Reason.NO_ANSWER, 0)
-    e.now += 0.25
+    e.clock.now += 0.25
     e.store.gate.open()
     e.await_answers()
     assert e.state(e.a).lookup_s == 0.25
@@ -641,7 +642,7 @@ class TestAMissThatHasWaited:
             e.hits.arrived(e.state(e.a))
             e.hits.new_step()
             e.await_answers()
-            e.now += seconds
+            e.clock.now += seconds
             return e
 
         return make_waited
@@ -658,7 +659,7 @@ class TestAMissThatHasWaited:
         assert [e.match(e.a), e.match(e.a)] == [(8, True)] * 2
         assert (e.state(e.a).lookup, lookup.probe.hashes, e.service.counters.asked) == (lookup, [HASHES[2]], asked + 1)
         e.store.answers.clear()
-        e.now += 2 * MISS_VALID_S
+        e.clock.now += 2 * MISS_VALID_S
         assert e.match(e.a) == HIT
 
     def test_waits_only_for_a_moment_if_the_store_is_slow(self, waited):
@@ -667,7 +668,7 @@ class TestAMissThatHasWaited:
         assert e.match(e.a) == LATER
         e.hits.new_step()
         assert e.match(e.a) == LATER
-        e.now += 2 * MISS_VALID_S
+        e.clock.now += 2 * MISS_VALID_S
         assert e.match(e.a) == (8, True)
         probe = e.state(e.a).lookup.probe
         e.accept(e.a, 8)
@@ -681,7 +682,7 @@ class TestAMissThatHasWaited:
         e.await_answers()
         e.store.gate.close()
         e.hits.new_step()
-        e.now += 2 * MISS_VALID_S
+        e.clock.now += 2 * MISS_VALID_S
         assert e.match(e.a) == (8, True)
 
     def test_is_not_probed_for_a_while_after_three_late_probes_unless_this_engine_has_saved_it(self, waited):
@@ -694,7 +695,7 @@ class TestAMissThatHasWaited:
             e.await_answers()
             e.hits.new_step()
             e.hits.new_step()
-            e.now += 2 * MISS_VALID_S
+            e.clock.now += 2 * MISS_VALID_S
             return tokens is None
 
         assert [is_probed() for _ in range(5)] == [True] * 3 + [False] * 2
@@ -708,7 +709,7 @@ class TestAMissThatHasWaited:
         assert e.match(e.a) == LATER
         e.store.gate.open()
         e.await_answers()
-        e.now += 2 * MISS_VALID_S
+        e.clock.now += 2 * MISS_VALID_S
         e.match(e.a)
         e.await_answers()
         assert e.match(e.a) == HIT
@@ -887,10 +888,10 @@ class TestAPrefetch:
         e.hits.arrived(e.state(e.a))
         e.hits.new_step()
         e.service.result(e.state(e.a).lookup.lookup, HANG_S)
-        ((_, use),) = e.hits.prefetches.take(e.now).new
+        ((_, use),) = e.hits.prefetches.take(e.clock.now).new
         assert use.from_disk == (HASHES[4],)
         leave(e)
-        assert e.hits.prefetches.take(e.now).order == ()
+        assert e.hits.prefetches.take(e.clock.now).order == ()
 
     def test_does_not_begin_in_a_step_in_which_its_request_waits_only_for_the_lookup(self, make, folder):
         e = make(folder=folder, lookup_wait_s=0.0)
@@ -900,8 +901,8 @@ class TestAPrefetch:
         assert e.match(e.a) == LATER
         e.store.gate.open()
         e.service.result(e.state(e.a).lookup.lookup, HANG_S)
-        assert e.hits.prefetches.take(e.now) is None
-        assert e.hits.prefetches.take(e.now).new
+        assert e.hits.prefetches.take(e.clock.now) is None
+        assert e.hits.prefetches.take(e.clock.now).new
 
     @pytest.mark.parametrize(("step_tokens", "begins_at_once"), [(16, False), (4097, True)])
     def test_does_not_begin_in_a_short_step_that_stops_the_queue_for_an_earlier_lookup(
@@ -917,9 +918,9 @@ class TestAPrefetch:
         e.await_answers()
         assert e.hits.match(e.state(e.b), 0, 0).stops_queue
         e.hits.new_step(step_tokens)
-        assert (e.hits.prefetches.take(e.now) is not None) == begins_at_once
+        assert (e.hits.prefetches.take(e.clock.now) is not None) == begins_at_once
         e.hits.new_step()
-        assert len(e.hits.prefetches.take(e.now).order) == 2
+        assert len(e.hits.prefetches.take(e.clock.now).order) == 2
 
     def test_shortens_its_own_load_and_does_not_make_the_tier_seem_fast(self, e):
         e.begin_load()
@@ -927,8 +928,8 @@ class TestAPrefetch:
         e.end_load()
         loads = spy(e.hits.overtaking, "loads")
         e.match(e.a)
-        e.hits.prefetches.take(e.now)
-        e.now += 0.25
+        e.hits.prefetches.take(e.clock.now)
+        e.clock.now += 0.25
         for _ in range(3):
             e.begin_load()
             e.hits.took(1, 0.125)
@@ -944,14 +945,14 @@ class TestAPrefetch:
         served = ""
         for kind in requests:
             if kind == ".":
-                e.now += LONGEST_PAUSE_S
+                e.clock.now += LONGEST_PAUSE_S
                 served += kind
                 continue
             if kind.isupper():
                 e.hits.arrived(e.state(e.a))
                 e.hits.new_step()
                 e.await_answers()
-                assert e.hits.prefetches.take(e.now).new
+                assert e.hits.prefetches.take(e.clock.now).new
             if e.match(e.a) == HIT:
                 e.begin_load()
                 e.hits.took(1, 0.5 if kind in "sS" else 0.1)
@@ -982,7 +983,7 @@ class TestAPrefetch:
         e.hits.arrived(e.state(e.b))
         e.hits.new_step()
         e.await_answers()
-        ((_, use),) = e.hits.prefetches.take(e.now).new
+        ((_, use),) = e.hits.prefetches.take(e.clock.now).new
         e.store.answers |= {(name, 0): 1 for name in use.from_disk}
         assert e.match(e.b) == HIT
         assert e.accept(e.b, 20).tiers == {}

@@ -30,6 +30,7 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.retention.leases import Leases
 from kvledger.settings.loading import load_settings
+from tests.support.clock import FakeClock
 from tests.support.contexts import make_context
 from tests.support.ledgers import make_job, make_ledger
 from tests.support.limits import HANG_S
@@ -176,7 +177,7 @@ class World:
             has_disks=True,
         )
         given = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "lookup_async": False}
-        shared: Any = {"settings": load_settings(given, {}), "plan": self.plan, "ledger": ledger, "clock": lambda: 0.0}
+        shared: Any = {"settings": load_settings(given, {}), "plan": self.plan, "ledger": ledger, "clock": FakeClock()}
         context = make_context(**shared, meter=self.meter, keys=self.keys)
         hits = Hits(context, RequestLookups(context, self.service), lambda *told: self.forgotten.append(told), 0)
         new.gate.close()

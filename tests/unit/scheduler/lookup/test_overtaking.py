@@ -7,28 +7,27 @@ import pytest
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.overtaking import Overtaking, Room
 from kvledger.vllm_glue.engine import Engine, Facts
+from tests.support.clock import FakeClock
 
 LIMIT_S, LONG = 0.3, 32768
 
 
 class Queue(Overtaking):
     def __init__(self, limit_s=LIMIT_S, loads_ahead=False):
-        self.now = 0.0
-        super().__init__(
-            limit_s, lambda: self.now, lambda: 60e-6, Engine(Facts(steps_in_flight=2, loads_ahead=loads_ahead))
-        )
+        self.clock = FakeClock()
+        super().__init__(limit_s, self.clock, lambda: 60e-6, Engine(Facts(steps_in_flight=2, loads_ahead=loads_ahead)))
         self.prefill = HitState(None, order=(1, 0.0))
         self.later = HitState(None, order=(0, 99.0))
         self.room = lambda: Room(places=2, blocks=100)
 
     def hit(self, expected_s=0.01, tokens_to_compute=1024):
-        state = HitState(None, order=(0, self.now))
+        state = HitState(None, order=(0, self.clock.now))
         self.loads(state, 4096, tokens_to_compute, expected_s, None)
         return state
 
     def step(self, seconds):
         self.new_step()
-        self.now += seconds
+        self.clock.now += seconds
 
 
 def test_an_endless_stream_of_more_urgent_hits_starves_no_prefill():

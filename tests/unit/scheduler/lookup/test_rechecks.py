@@ -2,7 +2,6 @@
 
 from contextlib import ExitStack
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
@@ -12,6 +11,7 @@ from kvledger.runtime.times import LEASE_S
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import RECHECK_KEYS
+from tests.support.clock import FakeClock
 from tests.support.ledgers import make_ledger
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, Store
@@ -23,11 +23,11 @@ from tests.unit.scheduler.lookup.services import make_service
 @pytest.fixture
 def asked():
     """A store, a clock, and the rechecks of an engine that has stored the first four of six blocks."""
-    store, clock, ledger = Store(), SimpleNamespace(now=1000.0), make_ledger()
+    store, clock, ledger = Store(), FakeClock(1000.0), make_ledger()
     ledger._selection.known.add(HASHES[:4])
-    service = make_service(store, lambda: clock.now)
+    service = make_service(store, clock)
     wait = partial(service.result, wait_s=HANG_S)
-    yield store, clock, Rechecks(service, ledger, lambda: clock.now, wait, plan=make_plan())
+    yield store, clock, Rechecks(service, ledger, clock, wait, plan=make_plan())
     service.close(HANG_S)
 
 
@@ -76,7 +76,7 @@ def test_a_belief_is_rechecked_before_it_expires_and_only_an_answer_renews_it(as
 def test_a_lookup_passes_a_recheck_after_one_short_call():
     store, names = Store(), [number.to_bytes(8) for number in range(1000)]
     with ExitStack() as stack:
-        service = make_service(store, lambda: 0.0, shards=8, chunk_blocks=256)
+        service = make_service(store, FakeClock(), shards=8, chunk_blocks=256)
         stack.callback(service.close, HANG_S)
         store.gate.close()
         long = service.ask(names, "", partial(Lookup, keeps=True))

@@ -10,6 +10,7 @@ from kvledger.runtime.clock import running_time
 from kvledger.runtime.times import SHARED_ANSWER_S
 from kvledger.scheduler.lookup import service as service_module
 from kvledger.scheduler.lookup.questions import Lookup
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.lookups import HASHES, KEYS, Store
 from tests.support.processes import wait_until
@@ -22,9 +23,9 @@ class World:
     """A lookup service (2 ranks, chunks of 2 blocks, a breaker that opens at the second failure), its store, its clock."""
 
     def __init__(self) -> None:
-        self.now = 100.0
+        self.clock = FakeClock(100.0)
         self.store = Store()
-        self.service = make_service(self.store, lambda: self.now, shards=2, chunk_blocks=2)
+        self.service = make_service(self.store, self.clock, shards=2, chunk_blocks=2)
 
     def ask(self, hashes: list[bytes] = HASHES, epoch: str = "") -> tuple[Lookup, int | None]:
         """A new question and its answer."""
@@ -44,7 +45,7 @@ class World:
             self.store.gate.close()
             lookup = self.service.ask(HASHES, "")
             assert self.service.result(lookup, 0.0) is None
-            self.now += TIMEOUT_S
+            self.clock.now += TIMEOUT_S
             assert self.service.result(lookup, 0.0) == 0
             return
         self.store.answers[HASHES[0], 0] = RuntimeError("broke") if how == "exception" else -900
@@ -133,13 +134,13 @@ class TestFailures:
         )
         assert (counters.failed, counters.timed_out) == ((0, 1) if how == "timeout" else (2, 0))
         for later in (0.0, OPEN_S - 0.1):
-            world.now += later
+            world.clock.now += later
             assert world.service.result(world.service.ask(HASHES, ""), 0.0) == 0
         assert counters.refused == 2
         assert len(world.store.asked) <= 2
 
         world.store.gate.open()
-        world.now += 0.1
+        world.clock.now += 0.1
 
         assert [world.ask()[1] for _ in range(3)] == [6, 6, 6]
         assert counters.refused == 2
@@ -155,7 +156,7 @@ class TestFailures:
 
         monkeypatch.setattr(service._health, "failed", answer_first)
         lookup = world.hang(HASHES[:1])
-        world.now += TIMEOUT_S
+        world.clock.now += TIMEOUT_S
         service.result(lookup, 0.0)
         assert (service.counters.timed_out, service.counters.answered) == (1, 0)
 
@@ -180,9 +181,9 @@ class TestBounds:
 
     def test_at_its_deadline_a_lookup_is_a_miss_for_good_and_counted_once(self, world):
         late = world.hang(HASHES)
-        world.now += TIMEOUT_S - 0.1
+        world.clock.now += TIMEOUT_S - 0.1
         assert world.service.result(late, 0.0) is None
-        world.now += 0.1
+        world.clock.now += 0.1
         assert world.service.result(late, 0.0) == 0
         world.store.gate.open()
         world.service.close(HANG_S)  # the store's answer has come by now
@@ -194,7 +195,7 @@ class TestBounds:
         """A request's lookup may begin long before the request is scheduled, and queue behind others."""
         world.hang(HASHES[:1])
         early = world.service.ask(HASHES[1:2], "")
-        world.now += 2 * TIMEOUT_S
+        world.clock.now += 2 * TIMEOUT_S
         assert world.service.result(early, 0.0) is None
         world.store.gate.open()
         assert world.service.result(early, HANG_S) == 1
@@ -205,11 +206,11 @@ class TestBounds:
         unwanted = world.service.ask(HASHES[1:2], "")
         if why == "late":
             assert world.service.result(unwanted, 0.0) is None
-            world.now += TIMEOUT_S
+            world.clock.now += TIMEOUT_S
         else:
             world.service.drop(unwanted)
         assert world.service.result(unwanted, 0.0) == 0
-        world.now += OPEN_S
+        world.clock.now += OPEN_S
         world.store.gate.open()
         assert world.ask(HASHES[2:3])[1] == 1
         assert world.store.chunks() == [HASHES[:1], HASHES[2:3]]
@@ -220,7 +221,7 @@ class TestBounds:
         third, go_on = threading.Event(), threading.Event()
 
         def slowly(keys: list[str]) -> list[int]:
-            world.now += 0.6 * TIMEOUT_S
+            world.clock.now += 0.6 * TIMEOUT_S
             if len(world.store.asked) == 2:
                 third.set()
                 assert go_on.wait(HANG_S)
@@ -241,7 +242,7 @@ class TestBounds:
         )
 
         def steadily(keys: list[str]) -> list[int]:
-            world.now += 0.1 * TIMEOUT_S
+            world.clock.now += 0.1 * TIMEOUT_S
             return answer(keys)
 
         world.hang(HASHES[:1])
@@ -313,7 +314,7 @@ def test_in_a_burst_a_miss_costs_one_key_and_a_hit_keeps_its_length() -> None:
     store = Store()
     misses = [[bytes([request, block]) * 16 for block in range(32)] for request in range(100, 200)]
     store.answers = {(name, 0): 0 for names in misses for name in names}
-    service = make_service(store, lambda: 0.0, chunk_blocks=64)
+    service = make_service(store, FakeClock(), chunk_blocks=64)
     store.gate.close()
     service.ask(HASHES[:1], "")
     assert store.gate.reached.wait(HANG_S)
@@ -331,7 +332,7 @@ def test_an_answer_from_before_a_pause_is_not_shared(monkeypatch, pause_s, quest
     """Two equal lookups wait behind another lookup. The pause comes during the call for the first of them."""
     store = Store()
     monkeypatch.setattr(service_module, "real_clock", lambda _: lambda: pause_s * (len(store.asked) > 1))
-    service = make_service(store, lambda: 0.0, chunk_blocks=len(HASHES))
+    service = make_service(store, FakeClock(), chunk_blocks=len(HASHES))
     store.gate.close()
     service.ask([b"else"], "")
     assert store.gate.reached.wait(HANG_S)

@@ -17,6 +17,7 @@ from kvledger.scheduler.record.prefills import Prefills
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
 from tests.support import plans
+from tests.support.clock import FakeClock
 from tests.support.contexts import make_context
 from tests.support.limits import HANG_S
 
@@ -161,7 +162,7 @@ def test_facts_are_measured_once_a_minute_but_each_file_begins_with_them(recorde
     made, facts, later = recorder(), Facts(token_bytes=5), Facts(token_bytes=6)
     made.measure.side_effect = [None, None, facts, later]
     for prompt, now in enumerate([100, 100, 101, 102, 159, 160], 1):
-        monkeypatch.setattr(requests, "real_time", lambda now=now: now)
+        monkeypatch.setattr(requests, "real_time", FakeClock(now))
         monkeypatch.setattr("kvledger.scheduler.record.files.FILE_BYTES", 1 if prompt == 4 else 9999)
         made.add(prompt)
         made.write()

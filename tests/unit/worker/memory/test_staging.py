@@ -19,6 +19,7 @@ from kvledger.protocol import Breaker, Kind
 from kvledger.settings.config import Settings
 from kvledger.worker.memory import staging
 from kvledger.worker.memory.staging import Slot, StagingArea
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 
 MIB = 1 << 20
@@ -29,8 +30,8 @@ class Area(StagingArea):
     """An area on a clock that the test sets."""
 
     def __init__(self, **sizes: Any) -> None:
-        self.now = 0.0
-        super().__init__(**sizes, pin_memory=False, clock=lambda: self.now)
+        self.clock = FakeClock()
+        super().__init__(**sizes, pin_memory=False, clock=self.clock)
 
     def get(self, count: int) -> Slot:
         """Rows for a transfer; the test fails if there are none."""
@@ -89,26 +90,26 @@ def test_store_whose_transfers_never_end_does_not_use_up_a_lane(object_bytes):
     area = default_area(object_bytes)
     breaker = Breaker(threshold=settings.breaker_failures, initial_s=settings.breaker_open_s, max_s=60.0)
     lost = 0
-    for area.now in map(float, range(1000)):
-        while breaker.allow(area.now):
+    for area.clock.now in map(float, range(1000)):
+        while breaker.allow(area.clock.now):
             area.lose(area.batch_objects)
             lost += 1
-            breaker.failure(area.now)
+            breaker.failure(area.clock.now)
     assert lost > 10
 
 
 class TestRows:
     def test_of_a_late_transfer_are_used_by_nobody_before_the_bound(self):
         area = make_area(quarantine_s=5.0)
-        area.now = 1.0
+        area.clock.now = 1.0
         late = area.lose(4)
-        for area.now in (1.0, 5.9):
+        for area.clock.now in (1.0, 5.9):
             slots = [area.get(2), area.get(2)]
             assert area.take(1, 0.0) is None
             assert not {row for slot in slots for row in rows_of(slot)} & set(rows_of(late))
             for slot in slots:
                 area.give_back(slot)
-        area.now = 6.0
+        area.clock.now = 6.0
         assert area.get(4).address == late.address
 
     def test_transfer_takes_half_of_what_is_not_in_quarantine_at_most(self):
@@ -129,7 +130,7 @@ class TestRows:
         for _ in range(2):
             assert len(area.lose(2).rows) == 1
         assert area.take(1, 0.0) is None
-        area.now = QUARANTINE_S
+        area.clock.now = QUARANTINE_S
         assert len(area.get(2).rows) == 1
 
     def test_lie_one_after_the_other_in_registered_memory(self):
@@ -304,19 +305,19 @@ def test_no_row_is_ever_in_two_transfers(seed):
     out: list[Slot] = []
     taken = 0
     for _ in range(400):
-        area.now += rng.random()
+        area.clock.now += rng.random()
         slot = area.take(rng.randint(1, 16), 0.0)
         if slot is not None:
             taken += 1
             assert rows_of(slot).stop <= 32
-            assert all(busy.get(row, 0.0) <= area.now for row in rows_of(slot))
+            assert all(busy.get(row, 0.0) <= area.clock.now for row in rows_of(slot))
             busy |= dict.fromkeys(rows_of(slot), float("inf"))
             out.append(slot)
         while out and (slot is None or rng.random() < 0.6):
             over = out.pop(rng.randrange(len(out)))
             late = rng.random() < 0.4
             (area.quarantine if late else area.give_back)(over)
-            busy |= dict.fromkeys(rows_of(over), area.now + 6.0 if late else 0.0)
+            busy |= dict.fromkeys(rows_of(over), area.clock.now + 6.0 if late else 0.0)
     assert taken > 100
 
 

@@ -77,7 +77,7 @@ class FolderRank(TwoLayerRank):
 
     def give_up_silent_loads(self):
         """Time passes, and then the rank does what `RankSide.collect` does."""
-        self.now += SETTINGS.silence_timeout_s + 1
+        self.clock.now += SETTINGS.silence_timeout_s + 1
         for job_id in self.threads.silent_loads():
             self.ledger.give_up(job_id)
 

@@ -55,9 +55,9 @@ def assert_quarantine(rank):
     """The rows of all calls so far are out of use for exactly `quarantine_s`."""
     rows = [address for call in rank.store.addresses for address in call]
     assert 0 < len(rows) == len(set(rows)), "no row is in two calls"
-    rank.now += 0.99 * SETTINGS.quarantine_s
+    rank.clock.now += 0.99 * SETTINGS.quarantine_s
     assert rank.free_rows().isdisjoint(rows)
-    rank.now += 0.02 * SETTINGS.quarantine_s
+    rank.clock.now += 0.02 * SETTINGS.quarantine_s
     assert rank.free_rows().issuperset(rows)
 
 
@@ -124,9 +124,9 @@ def test_a_read_that_returns_late_has_kept_its_row_and_writes_no_block(rank, tie
     gate = rank.hold(rank.store, "get") if tier == "memory" else rank.hold(DiskTier, "read_into")
     rank.load(tier, 1)
     assert gate.reached.wait(HANG_S)
-    rank.now += SETTINGS.silence_timeout_s + 1
+    rank.clock.now += SETTINGS.silence_timeout_s + 1
     assert [report.bad for report in rank.collect().reports] == [(0,)]
-    rank.now += 100 * SETTINGS.quarantine_s
+    rank.clock.now += 100 * SETTINGS.quarantine_s
     assert len(all_rows - rank.free_rows()) == 1
     gate.open()
     rank.settle()

@@ -35,7 +35,7 @@ class Loader(TwoLayerRank):
 
     def __init__(self, way: str, form: Form, fates: dict[int, str], *, by_layer: bool = False) -> None:
         super().__init__(way, by_layer=by_layer)
-        self.form, self.fates, self.by_layer, self.now = form, fates, by_layer, 1.0
+        self.form, self.fates, self.by_layer, self.clock.now = form, fates, by_layer, 1.0
         self.memory: dict[str, Any] = {}
         self.said: set[str] = set()
         self.say_once = self.said.add
@@ -54,7 +54,7 @@ class Loader(TwoLayerRank):
                 self.memory[last] = self.memory[last][:-2]
 
     def locate(self, keys: list[str]) -> Located | None:
-        self.now += LOCATE_S
+        self.clock.now += LOCATE_S
         places = {key: (data.ctypes.data, len(data)) for key, data in self.memory.items() if key in keys}
         return Located(cast("Any", None), places) if places else None
 

@@ -94,7 +94,7 @@ def test_a_job_that_waits_for_a_lane_is_not_stuck():
     rank.accept(1, 0, 1, 2)
     rank.accept(2, 7)
     short = rank.take()
-    before(rank.store, "get", lambda: setattr(rank, "now", 60.0))
+    before(rank.store, "get", lambda: setattr(rank.clock, "now", 60.0))
     rank.queue.run(short)
     assert rank.ledger.expire() == []
 

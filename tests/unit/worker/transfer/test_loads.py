@@ -114,13 +114,13 @@ def test_the_wait_for_the_gpu_is_not_counted_as_time_of_the_load(direct):
     times = rank.context.load_times
 
     def takes(seconds: float) -> bool:
-        rank.now += seconds
+        rank.clock.now += seconds
         return True
 
     before(rank.store, "get", partial(takes, 0.25))
     times.open(1)
     assert rank.load(Fence(SimpleNamespace(query=partial(takes, 2.0)))) == [(Result.DONE, ())]
-    assert (times.close(1), rank.now > 2) == (0.5, True)
+    assert (times.close(1), rank.clock.now > 2) == (0.5, True)
 
 
 def test_the_trailer_of_an_earlier_direct_load_proves_nothing():

@@ -12,6 +12,7 @@ import pytest
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
+from tests.support.clock import FakeClock
 from tests.support.ledgers import make_job, make_rank
 from tests.support.limits import HANG_S
 
@@ -37,21 +38,21 @@ def test_a_wait_for_idleness_is_bounded(running_load):
 
 
 def test_an_ended_quarantine_is_not_taken_for_a_call_that_is_stuck():
-    now = [0.0]
-    ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=lambda: now[0])
+    clock = FakeClock()
+    ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=clock)
     for job_id in (1, 2):
         ledger.accept(Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(4,), hashes=(b"h",)))
         ledger.next_job(Kind.STORE, lambda: False)
     assert ledger.quarantine(1, (0,))
-    now[0] = 10.0
+    clock.now = 10.0
     assert ledger.expire() == [2]
     assert sorted(report.job_id for report in ledger.take_reports()) == [1, 2]
 
 
 def test_what_ends_a_job_reaches_the_ledger():
     """A queued job is cancelled or dropped, a running one is copied, given up or quarantined with its bad positions."""
-    now = [0.0]
-    ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=lambda: now[0])
+    clock = FakeClock()
+    ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=clock)
     jobs = [Job(job_id=n, kind=Kind.STORE, generation=1, block_ids=(4, 5), hashes=(b"h", b"i")) for n in range(1, 7)]
     for job in jobs[:5]:
         ledger.accept(job)
@@ -65,7 +66,7 @@ def test_what_ends_a_job_reaches_the_ledger():
     assert ledger.drop_queued(Kind.STORE) == 2
     ledger.drop(jobs[5])
     assert not ledger.wait_idle(0.0)
-    now[0] = 10.0
+    clock.now = 10.0
     ledger.expire()
     assert ledger.wait_idle(0.0)
     assert [(report.job_id, report.bad) for report in ledger.take_reports()] == [

@@ -146,7 +146,7 @@ def test_a_mixed_load(case, order):
 
     if direct and late:
         assert (rank.reports(), rank.ledger.quarantined()) == ([], {1})
-        rank.now = 1e6
+        rank.clock.now = 1e6
         rank.ledger.expire()
     assert not any(is_free(rank, address) for address in late)
     assert bool(rank.staging.quarantined()) == bool(late)

@@ -10,6 +10,7 @@ from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result, StepPlan
 from kvledger.worker.transfer.keeper import copies, prefetcher
+from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 from tests.support.tiers import KEYS, ROWS, damaged, key, kv, stored
@@ -55,7 +56,7 @@ def test_a_load_takes_a_finished_prefetch_from_the_memory(rank):
 
 
 def test_a_load_takes_a_running_prefetch_over_and_no_file_is_read_twice(rank, one_thread, monkeypatch):
-    monkeypatch.setattr(prefetcher, "running_time", lambda: 0.0)
+    monkeypatch.setattr(prefetcher, "running_time", FakeClock())
     monkeypatch.setattr(prefetcher.Prefetcher.await_copies, "__defaults__", (HANG_S,))
     names = NAMES[:8]
     gate = rank.hold(rank.store, "put")
@@ -234,6 +235,6 @@ def test_a_silent_prefetch_is_noticed_in_a_step_without_jobs(rank):
     gate = rank.hold(DiskTier, "read_each")
     rank.prefetch([1])
     assert gate.reached.wait(HANG_S)
-    rank.now += 2 * rank.settings.silence_timeout_s
+    rank.clock.now += 2 * rank.settings.silence_timeout_s
     assert not rank.side.has_work()
     assert rank.side.snapshot().faults == {"read_file call silent": 1}

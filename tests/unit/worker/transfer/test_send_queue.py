@@ -5,6 +5,7 @@ import torch
 from kvledger.protocol import Result
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
+from tests.support.clock import FakeClock
 from tests.support.ledgers import make_job
 
 SLOT = Slot(0, 0, torch.empty(2, 8), 8)
@@ -21,7 +22,7 @@ def taken(send_queue: SendQueue, most: int = 100) -> list[tuple[int, int]]:
 
 
 def test_batches_are_taken_in_the_order_of_their_blocks_as_many_as_fit():
-    send_queue = SendQueue(lambda: 0.0)
+    send_queue = SendQueue(FakeClock())
     for order in ((2, 0), (1, 2), (1, 0), (3, 0)):
         send_queue.add(batch(*order))
     assert taken(send_queue, most=5) == [(1, 0), (1, 2)]
@@ -31,34 +32,34 @@ def test_batches_are_taken_in_the_order_of_their_blocks_as_many_as_fit():
 
 def test_one_that_was_refused_goes_before_younger_ones_which_wait_with_it():
     """Else the store, once it has made room, would get old prompts' blocks last, and keep them longest."""
-    now = 0.0
-    send_queue = SendQueue(lambda: now)
+    clock = FakeClock()
+    send_queue = SendQueue(clock)
     refused = batch(1)
     refused.due = 5.0
     send_queue.add(batch(2))
     send_queue.add(refused)
     assert taken(send_queue) == []
-    now = 5.0
+    clock.now = 5.0
     assert taken(send_queue) == [(1, 0), (2, 0)]
 
 
 def test_what_is_to_be_kept_is_taken_by_itself():
     """A call to the store places all its objects alike."""
-    send_queue = SendQueue(lambda: 0.0)
+    send_queue = SendQueue(FakeClock())
     for job_id, keep in enumerate((False, True, True, False)):
         send_queue.add(batch(job_id, keep=keep))
     assert [taken(send_queue) for _ in range(3)] == [[(0, 0)], [(1, 0), (2, 0)], [(3, 0)]]
 
 
 def test_a_call_carries_as_many_objects_as_it_may():
-    send_queue = SendQueue(lambda: 0.0)
+    send_queue = SendQueue(FakeClock())
     for job_id in (1, 2, 3):
         send_queue.add(batch(job_id))
     assert taken(send_queue, most=4) == [(1, 0), (2, 0)]
 
 
 def test_what_waits_can_be_looked_at_and_taken_back():
-    send_queue = SendQueue(lambda: 0.0)
+    send_queue = SendQueue(FakeClock())
     send_queue.add(batch(1))
     assert [p.order for p in send_queue.waiting()] == [(1, 0)]
     assert [p.order for p in send_queue.drain()] == [(1, 0)]

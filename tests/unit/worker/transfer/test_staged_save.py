@@ -153,7 +153,7 @@ def test_an_open_breaker_lets_a_call_through_after_its_delay(now, report, transi
     rank = Storer()
     rank.gather()
     rank.health.failed("store")
-    rank.now = now
+    rank.clock.now = now
     assert (rank.send(), list(rank.faults.transitions())) == ([report], ["store breaker opened", *transitions])
 
 
@@ -164,8 +164,8 @@ def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
     rank.gather()
     for time_ms in times_ms:
         assert rank.send() == []
-        rank.now = rank.queue.waiting()[0].due
-        assert rank.now == pytest.approx(time_ms / 1000)
+        rank.clock.now = rank.queue.waiting()[0].due
+        assert rank.clock.now == pytest.approx(time_ms / 1000)
     assert rank.send() == [(Result.REFUSED, (1,))]
     assert rank.calls()[2:] == [("put", [2])] * len(times_ms)
 
@@ -176,7 +176,7 @@ def test_refused_objects_wait_as_long_as_the_store_makes_room():
     rank.gather()
     for block in BLOCKS:
         assert rank.send() == []
-        rank.now += 1.0
+        rank.clock.now += 1.0
         del rank.store.answers["put", block]
     assert rank.send() == [(Result.DONE, ())]
 
@@ -189,7 +189,7 @@ def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal
     assert rank.send() == rank.send() == []
     rank.store.answers = {}
     assert rank.send() == [(Result.DONE, ())]
-    rank.now, rank.backend.objects = staged_save.CAREFUL_S, {}
+    rank.clock.now, rank.backend.objects = staged_save.CAREFUL_S, {}
     rank.gather(job_id=2)
     rank.send()
     assert [blocks for call, blocks in rank.calls() if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
@@ -209,11 +209,11 @@ def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatc
 
 def refused_for_s(rank, job_id):
     """How long one job waits until it is reported."""
-    begin = rank.now
+    begin = rank.clock.now
     rank.gather(job_id=job_id)
     while not rank.send():
-        rank.now = rank.queue.waiting()[0].due
-    return rank.now - begin
+        rank.clock.now = rank.queue.waiting()[0].due
+    return rank.clock.now - begin
 
 
 def test_all_refused_jobs_share_one_budget_until_the_store_takes_objects_again():
@@ -242,7 +242,7 @@ def test_a_job_that_waits_behind_a_call_is_not_stuck():
     rank.gather()
     first = rank.queue.drain()
     rank.gather(job_id=2)
-    rank.now = 60.0
+    rank.clock.now = 60.0
     rank.save.send(first)
     assert rank.ledger.expire() == []
 

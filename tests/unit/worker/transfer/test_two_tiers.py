@@ -14,6 +14,7 @@ from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, Prefetches, Result, StepPlan, Use
 from kvledger.worker.transfer.keeper import copies, marks, writes
+from tests.support.clock import FakeClock
 from tests.support.dict_tier import DictTier
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
@@ -36,14 +37,14 @@ class TwoTierRank(BareRank):
     limit_s = HANG_S
 
     def __init__(self) -> None:
-        self.now = 0.0
+        self.clock = FakeClock()
         self.memory = MemoryStore()
         self.tiers = {name: DictTier(name) for name in ("near", "far")}
         self.cache = torch.zeros_like(KV)
         self._ids = itertools.count(1)
         settings = replace(SETTINGS, staging_bytes=128 * mmap.PAGESIZE, max_batch_bytes=2 * KV[0].nbytes)
         keys = KeySpace(namespace="n", heads=Heads(4, 1))
-        parts = {"tiers": list(self.tiers.values()), "clock": lambda: self.now}
+        parts = {"tiers": list(self.tiers.values()), "clock": self.clock}
         with enough_memory():
             super().__init__(settings, keys, faulty(self.memory), {"layer": self.cache}, len(KV), **parts)
         self.settle()
@@ -189,7 +190,7 @@ def test_a_silent_tier_fails_its_own_load_and_delays_no_load_from_the_other(rank
         rank.submit(hanging, passing)
         assert gate.reached.wait(HANG_S)
         wait_until(lambda: rank.collect().reports)
-        rank.now += 2 * rank.settings.silence_timeout_s
+        rank.clock.now += 2 * rank.settings.silence_timeout_s
         rank.collect()
         assert (rank.finished_loads, rank.bad_blocks) == ([other, one], list(hanging.block_ids))
     finally:
