@@ -334,9 +334,9 @@ class Sides:
                 attachment=self._parts.local_store,
             )
             if_failed.pop_all()
-        self._hear_of_start(self.scheduler)
+        self._collect_start_problems(self.scheduler)
 
-    def _hear_of_start(self, side: SchedulerSide) -> None:
+    def _collect_start_problems(self, side: SchedulerSide) -> None:
         # A rank tells of its late join only with its first report. The lookups know of theirs in an idle engine, too.
         known_better = {state.NOT_JOINED} if self.settings.enable_lookup else set()
         for rank, problems, self_test in self._ask_ranks("after_start"):

@@ -64,7 +64,7 @@ class Tiers:
     def __init__(self, root: Path, objects, client, exits: contextlib.ExitStack, answers=lambda: True):
         self.objects, self.client, self._answers = objects, client, answers
         self.settings = replace(SETTINGS, disk_dir=str(root))
-        self.folder = self.settings.folder()
+        self.folder = self.settings.disk_tier()
         stand_ins = {
             "mooncake.native.MooncakeClient.connect": lambda *_, **__: client,
             "mooncake.join.master_answers": lambda *_: answers(),
@@ -152,7 +152,7 @@ class TieredRank(BareRank):
             CACHE_BLOCKS,
             clock=clock,
             health=health,
-            tiers=[settings.folder()],
+            tiers=[settings.disk_tier()],
         )
 
     def _job(self, kind, names, **fields) -> Job:

@@ -89,7 +89,7 @@ def test_the_store_pauses_as_its_settings_say_and_never_longer_than_the_longest_
 def test_a_folder_rests_equally_long_after_each_failed_write(clock, tmp_path):
     tier = for_lookups(DiskTier(tmp_path), Faults("rank 0"))
     for _ in range(3):
-        tier.keep_up(mock.Mock(side_effect=OSError))
+        tier.run_upkeep(mock.Mock(side_effect=OSError))
         clock.now += watched_module.WRITE_REST_S - 0.25
         assert tier.rests()
         clock.now += 0.25
@@ -191,7 +191,7 @@ def hanging_renewer(**fault):
         shards=1,
         max_blocks=8,
         object_bytes=1,
-        give_way=lambda: None,
+        on_cut_short=lambda: None,
         faults=faults,
         meter=Meter(),
         clock=FakeClock(),

@@ -60,14 +60,14 @@ def tail_not_pinned() -> Iterator[Swap]:
 @named_patch(SCHEDULER_PATCHES, "release-on-success-only")
 def release_on_success_only() -> Iterator[Swap]:
     """References go back only for a job without a failed block."""
-    release = Ledger._read_no_more
+    release = Ledger._end_reading
 
-    def read_no_more(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
+    def end_reading(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
         release(self, entry, ranks)
         if entry.bad:
             self._released = [r for r in self._released if r.job_id != entry.job.job_id]
 
-    yield Ledger, "_read_no_more", read_no_more
+    yield Ledger, "_end_reading", end_reading
 
 
 def _at_abort(kind: Kind, mistake: Callable[[SchedulerSide, OpenJob], None]) -> Iterator[Swap]:
@@ -148,7 +148,7 @@ def count_per_request() -> Iterator[Swap]:
             heard[entry.request_id] = heard.get(entry.request_id, 0) + len(ledger._ranks - entry.waiting)
         for entry in list(ledger._open.values()):
             if heard[entry.request_id] >= len(ledger._ranks):
-                ledger._read_no_more(entry, [*entry.reading])
+                ledger._end_reading(entry, [*entry.reading])
                 self._settle(ledger._settle(entry, now))
         self.blocks.release(self._take_released())
 
@@ -189,13 +189,13 @@ def release_at_first_rank() -> Iterator[Swap]:
 def _released_when(over: Callable[[OpenJob], bool]) -> Iterator[Swap]:
     """Pins are released by another rule."""
 
-    def read_no_more(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
+    def end_reading(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
         entry.reading = entry.reading.difference(ranks)
         job_id = entry.job.job_id
         if over(entry) and self._pins.held(job_id):
             self._released.append(Released(job_id=job_id, block_ids=self._pins.unpin(job_id)))
 
-    yield Ledger, "_read_no_more", read_no_more
+    yield Ledger, "_end_reading", end_reading
 
 
 @named_patch(SCHEDULER_PATCHES, "release-when-first-copied")
@@ -215,7 +215,7 @@ def released_at_copy_and_report() -> Iterator[Swap]:
     """A job's references go back when it is copied, and once more when it is over."""
     settle = Ledger._settle
 
-    def read_no_more(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
+    def end_reading(self: Ledger, entry: OpenJob, ranks: Sequence[int]) -> None:
         if entry.reading and entry.reading <= {*ranks}:
             held = self._pins.held(entry.job.job_id)
             self._released.append(Released(job_id=entry.job.job_id, block_ids=held))
@@ -227,7 +227,7 @@ def released_at_copy_and_report() -> Iterator[Swap]:
             self._released.append(Released(job_id=entry.job.job_id, block_ids=blocks))
         return settle(self, entry, now)
 
-    yield Ledger, "_read_no_more", read_no_more
+    yield Ledger, "_end_reading", end_reading
     yield Ledger, "_settle", settled
 
 

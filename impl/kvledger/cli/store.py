@@ -119,7 +119,7 @@ def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
     """The local store only remembers its folder, so the command sets the folder's limit, and looks at the folder."""
     if not info.disk or info.ssd_tier:
         return info
-    if settings.disk_size and (folder := settings.folder()):
+    if settings.disk_size and (folder := settings.disk_tier()):
         with contextlib.suppress(OSError):  # the check names the problem
             call_within("disk check", lambda: (folder.root / TOP).is_dir() and folder.open(), disk_check.TIMEOUT_S)
     return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)

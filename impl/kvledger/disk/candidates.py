@@ -65,10 +65,10 @@ class Candidates:
             if self._history.begins_at == now_ns:
                 self._unseen_writes = used_bytes
 
-    def add_sample(self, files: Sequence[Candidate], *, is_whole_folder: bool) -> None:
+    def add_sample(self, files: Sequence[Candidate], *, is_whole_tier: bool) -> None:
         plain = sorted(file for file in files if not file.is_superseded)
         kept = plain[: math.ceil(KEPT_SHARE * len(plain))]
-        due = kept if is_whole_folder else plain[: math.ceil(DUE_SHARE * len(plain))]
+        due = kept if is_whole_tier else plain[: math.ceil(DUE_SHARE * len(plain))]
         with self._lock:
             if due:
                 self._due_ns = due[-1].used_ns

@@ -47,7 +47,7 @@ LOCK_WAIT_S = 10.0
 
 class _Look(NamedTuple):
     files: list[Candidate]
-    is_whole_folder: bool
+    is_whole_tier: bool
     bytes_gone: int
     """The counters were too high by so much, or other writers have made this room meanwhile."""
 
@@ -165,7 +165,7 @@ class Limit:
             if gone := self._delete(chosen):  # otherwise other writers have deleted or used them
                 return gone
         look = self._look()
-        self.candidates.add_sample(look.files, is_whole_folder=look.is_whole_folder)
+        self.candidates.add_sample(look.files, is_whole_tier=look.is_whole_tier)
         return self._delete(self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True))
 
     def _delete(self, files: Sequence[Candidate]) -> list[Candidate]:

@@ -14,10 +14,10 @@ from kvledger.keys import DEFAULT_TENANT, is_tenantless
 from kvledger.tier import Answer, Entry, Rows
 
 
-def as_seen_by(tenant_id: str, folder: DiskTier) -> DiskTier:
+def as_seen_by(tenant_id: str, tier: DiskTier) -> DiskTier:
     if tenant_id == DEFAULT_TENANT:
-        return folder
-    return TenantDiskTier(folder.root, folder.given_size, default_size=folder.default_size)
+        return tier
+    return TenantDiskTier(tier.root, tier.given_size, default_size=tier.default_size)
 
 
 class TenantDiskTier(DiskTier):

@@ -89,7 +89,7 @@ class Ranks:
         return self.at_start is not None
 
     @property
-    def are_in_reach(self) -> bool:
+    def is_in_process(self) -> bool:
         """Whether the engine runs inside a program, which can then change the model without a call to the ranks."""
         return not self._engine.has_own_process
 

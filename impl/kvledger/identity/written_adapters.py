@@ -53,7 +53,7 @@ class WrittenAdapters:
 
         A program that has the engine in its process may overwrite them at any time, so they are read at once.
         """
-        if self._ranks is None or not self._ranks.are_in_reach or self._expects_write:
+        if self._ranks is None or not self._ranks.is_in_process or self._expects_write:
             return
         if numbers := {
             lora.lora_int_id for lora in loras if lora.load_inplace or lora.lora_int_id not in self._when_named
@@ -65,7 +65,7 @@ class WrittenAdapters:
             return
         self._expects_write = True
         self._before = None if self._is_blind else self._ranks.read_adapters()
-        if self._before is None or not self._ranks.are_in_reach:  # a server's adapters change only through calls
+        if self._before is None or not self._ranks.is_in_process:  # a server's adapters change only through calls
             self._when_named = dict(self._before or {})
 
     def compare(self, in_use: Iterable[tuple[int, bool]]) -> Written | None:

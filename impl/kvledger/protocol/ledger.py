@@ -338,7 +338,7 @@ class Ledger(OldLedgerCalls):
         tracker = self._trackers.get(request_id)
         if tracker is None or not tracker.may_store or not self._pins.all_fit(len(block_ids)):
             return None
-        return self._emit_alone(request_id, block_ids, hashes, now)
+        return self._emit_in_own_generation(request_id, block_ids, hashes, now)
 
     def emit_write_back(self, block_ids: Sequence[int], hashes: Sequence[bytes], *, now: float) -> Job | None:
         """`EmitStore` for cached blocks that belong to no request. They are saved even if they were known to be stored.
@@ -346,9 +346,11 @@ class Ledger(OldLedgerCalls):
         The store may have evicted them since.
         """
         self.forget_known(hashes)
-        return self._emit_alone("", block_ids, hashes, now)
+        return self._emit_in_own_generation("", block_ids, hashes, now)
 
-    def _emit_alone(self, request_id: str, block_ids: Sequence[int], hashes: Sequence[bytes], now: float) -> Job | None:
+    def _emit_in_own_generation(
+        self, request_id: str, block_ids: Sequence[int], hashes: Sequence[bytes], now: float
+    ) -> Job | None:
         own = f"{request_id}\0"  # no request's id
         self.begin_generation(own)
         job = self.emit_store(own, len(block_ids), block_ids, hashes, now=now)
@@ -394,7 +396,7 @@ class Ledger(OldLedgerCalls):
         entry = self._entry_of(copied, "copied", "ApplyCopied")
         if entry is not None:
             self._progress_at = now
-            self._read_no_more(entry, copied.ranks)
+            self._end_reading(entry, copied.ranks)
 
     def apply_abandoned(self, word: Abandoned) -> Settled | None:
         """`ApplyAbandoned`: the load has failed for its request, and its targets are reserved until every rank has reported.
@@ -444,7 +446,7 @@ class Ledger(OldLedgerCalls):
         """The first of these ranks that this engine does not have."""
         return None if self._ranks.issuperset(ranks) else next(r for r in ranks if r not in self._ranks)
 
-    def _read_no_more(self, entry: OpenJob, ranks: Sequence[int]) -> None:
+    def _end_reading(self, entry: OpenJob, ranks: Sequence[int]) -> None:
         """Note that these ranks no longer read a save's blocks. The last rank ends the pins, whatever the result will be."""
         if entry.reading:
             entry.reading = entry.reading.difference(ranks)
@@ -468,10 +470,10 @@ class Ledger(OldLedgerCalls):
         """
         entry = self._open.get(report.job_id)
         if entry is None:
-            raise self._not_owed(report)
+            raise self._unexpected_report(report)
         waiting = entry.waiting.difference(report.ranks)
         if len(waiting) + len(report.ranks) != len(entry.waiting):
-            raise self._not_owed(report)
+            raise self._unexpected_report(report)
         _check_result(report, len(entry.job.block_ids))
         entry.waiting = waiting
         if report.bad:
@@ -479,10 +481,10 @@ class Ledger(OldLedgerCalls):
             entry.bad = entry.bad.union(report.bad)
         if entry.job.kind is Kind.STORE:
             self._progress_at = now
-            self._read_no_more(entry, report.ranks)
+            self._end_reading(entry, report.ranks)
         return None if entry.waiting else self._settle(entry, now)
 
-    def _not_owed(self, report: Report) -> ProtocolError:
+    def _unexpected_report(self, report: Report) -> ProtocolError:
         """The error for a report that one of its ranks should not have sent."""
         unknown = self._unknown(report.ranks)
         if unknown is not None:

@@ -238,10 +238,10 @@ class RankLedger:
 
     def take_copied(self) -> list[Copied]:
         """`TakeReports`, of jobs that are copied and not reported: each once, in the order in which they were."""
-        copied, self._copied = self._untold(), []
+        copied, self._copied = self._unsent_copied(), []
         return copied
 
-    def _untold(self) -> list[Copied]:
+    def _unsent_copied(self) -> list[Copied]:
         return [Copied(job_id=j, ranks=(self._rank,)) for j in self._copied if j in self._jobs]
 
     def has_news(self) -> bool:
@@ -266,7 +266,7 @@ class RankLedger:
             lives={j: e.life for j, e in self._jobs.items()},
             over=frozenset(self._retired),
             ready=tuple(self._reports),
-            copied=tuple(self._untold()),
+            copied=tuple(self._unsent_copied()),
             held=frozenset(self._held),
             refused=frozenset(self._refused),
         )

@@ -78,7 +78,7 @@ class Selection:
         """The blocks of `EmitStore` in table order. Advances the frontier."""
         first = tracker.frontier
         if first < storable and not tracker.retry:
-            first = tracker.frontier = self._behind_known(first, storable, block_ids, hashes)
+            first = tracker.frontier = self._skip_known(first, storable, block_ids, hashes)
             if self._pins.all_fit(storable - first):
                 tracker.frontier = storable
                 run = range(first, storable)
@@ -86,7 +86,7 @@ class Selection:
         chosen = self._choose_each(tracker, self._candidates(tracker, storable, now), block_ids, hashes, now)
         return chosen, [block_ids[i] for i in chosen], [hashes[i] for i in chosen]
 
-    def _behind_known(self, first: int, stop: int, block_ids: Sequence[int], hashes: Sequence[bytes]) -> int:
+    def _skip_known(self, first: int, stop: int, block_ids: Sequence[int], hashes: Sequence[bytes]) -> int:
         """Skip the leading runs of `STRETCH` blocks that need no save, and return the index after them.
 
         In a conversation, that skips nearly all blocks.

@@ -33,8 +33,8 @@ class Blocks:
     def __init__(self, plan: GroupPlan, engine: Engine) -> None:
         self._engine = engine
         self._plan = plan
-        self.get_hashes = engine.facts.has_prefix_cache
-        """False if the engine has no prefix cache."""
+        self.has_prefix_cache = engine.facts.has_prefix_cache
+        """Without a prefix cache, blocks get no hashes."""
         self._allocations = Counter[int]()
         """How often vLLM has allocated each block. Only an engine without hashes counts this."""
         self._hashes: dict[int, tuple[Sequence[Any], list[object]]] = {}  # job -> its blocks and their hashes
@@ -128,12 +128,12 @@ class Blocks:
                 self._hashes[job.job_id] = blocks, self._contents(blocks)
 
     def allocated(self, block_ids: Sequence[int]) -> None:
-        if not self.get_hashes:
+        if not self.has_prefix_cache:
             self._allocations.update(block_ids)
 
     def _contents(self, blocks: Sequence[Any]) -> list[object]:
         """For each block, a value that changes when vLLM gives the block away."""
-        if self.get_hashes:
+        if self.has_prefix_cache:
             return list(map(attrgetter("block_hash"), blocks))
         return [self._allocations[block.block_id] for block in blocks]
 

@@ -148,7 +148,7 @@ class ConfirmedBlocks:
     def may_save(self, request: "Request") -> bool:
         """False if it is already known that the request's saves would be refused."""
         writer = self._writers[request]
-        if not (self._blocks.get_hashes or writer.is_reported) and (fault := writer.fault):
+        if not (self._blocks.has_prefix_cache or writer.is_reported) and (fault := writer.fault):
             writer.is_reported = True  # no refused block will report this
             self._faults.record(fault.value, f"{_MEANINGS[fault]}; its further blocks are not saved")
         return self.marks.may_save(writer)
@@ -191,7 +191,7 @@ class ConfirmedBlocks:
         for request in [request for request in self._loading if request.request_id in scheduled]:
             writer = self._loading.pop(request)
             # With a prefix cache, `hashed` has told of the loaded blocks.
-            self.marks.check_loaded(writer, () if self._blocks.get_hashes else self._blocks.computed(request))
+            self.marks.check_loaded(writer, () if self._blocks.has_prefix_cache else self._blocks.computed(request))
             self.marks.start(writer)
 
     def _start_admitted(self, output: "SchedulerOutput") -> None:

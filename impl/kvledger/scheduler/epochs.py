@@ -102,7 +102,7 @@ class Epochs:
         self._known: tuple[str, str] | None = None  # the weights of the last complete reading
         self._remember(ranks.at_start)
         # Forwards may have run since the last reading, and no call has come. A server may run dummy batches at any time.
-        self._has_served = not ranks.are_in_reach
+        self._has_served = not ranks.is_in_process
         self._was_alone = False
         self._name = ""
         self._seen = UNTOLD  # the last version that cannot name new weights any more
@@ -124,10 +124,10 @@ class Epochs:
         `is_known` means that one of vLLM's own calls will write.
         """
         if self._has_served and (is_known or not self._fixed):
-            self._discount_serving(self._ranks.read(with_parameters=False))
+            self._ignore_scratch_changes(self._ranks.read(with_parameters=False))
             self._has_served = False
 
-    def _discount_serving(self, now: Content | None) -> None:
+    def _ignore_scratch_changes(self, now: Content | None) -> None:
         """Accept `now` as unchanged if only forwards can have changed it. Forwards overwrite scratch tensors of any name.
 
         A trainer or a program in the engine's process may have written without a call, so its buffers and facts still count.
@@ -135,7 +135,7 @@ class Epochs:
         before = self._content
         if not self._has_served or now is None or before is None or now.is_complete != before.is_complete:
             return
-        is_untouched_server = not self._name and not self._ranks.are_in_reach
+        is_untouched_server = not self._name and not self._ranks.is_in_process
         if is_untouched_server or (now.buffers, now.facts) == (before.buffers, before.facts):
             self._remember(now._replace(parameters=before.parameters))
 
@@ -179,7 +179,7 @@ class Epochs:
         if self._cause is None or (self._cause.avoidable and cause is not _RESET):
             self._cause = cause
 
-    def _hear_version(self) -> str:
+    def _check_version(self) -> str:
         told = self._told_version()
         if told != self._seen:
             self._doubt = max(self._doubt, Doubt.UPDATE)
@@ -192,7 +192,7 @@ class Epochs:
         `refused` means that vLLM has kept its cache (`ResetRefused`), and `mute` that the engine's saves are stopped so
         far.
         """
-        told = self._hear_version()
+        told = self._check_version()
         if not refused and not self._fresh:
             self._fresh = True
             self._seen = told
@@ -208,7 +208,7 @@ class Epochs:
             )
         else:
             self._outdate()  # the encoder's outputs outlive the reset
-        self._go_private(is_cache_empty=not refused)
+        self._isolate(is_cache_empty=not refused)
         return Epoch(self._name, refused)
 
     def _doubt_of_reset(self) -> Doubt:
@@ -219,13 +219,13 @@ class Epochs:
             return Doubt.UPDATE
         # A trainer's reset may reach a server just after the first request.
         is_trained = not self.alone and self._known != start.weights
-        return Doubt.HINT if is_trained and not self._ranks.are_in_reach else Doubt.RESET
+        return Doubt.HINT if is_trained and not self._ranks.is_in_process else Doubt.RESET
 
     def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
         """`Request`, or `Step` of the running requests: the next epoch, if the keys change."""
         if self._fresh and not admitting:
             return None
-        told = self._hear_version()
+        told = self._check_version()
         first = self._fresh
         is_named = bool(first and told != self._seen and self._run)
         self._fresh = False
@@ -253,7 +253,7 @@ class Epochs:
         elif content is None or not self._is_complete(content):
             if is_equal and self._doubt is Doubt.HINT:
                 return False
-            self._go_private(is_cache_empty=first)
+            self._isolate(is_cache_empty=first)
         elif content.weights != known or self._doubt is Doubt.ADAPTER:
             if is_equal and not self.alone:
                 return False
@@ -261,13 +261,13 @@ class Epochs:
         elif is_equal and self._doubt not in (Doubt.RESET, Doubt.CODE):
             return False
         else:
-            self._go_private(is_cache_empty=first)
+            self._isolate(is_cache_empty=first)
         self._outdate()
         return True
 
     def _read(self) -> Content | None:
         content = self._ranks.read()
-        self._discount_serving(content)
+        self._ignore_scratch_changes(content)
         return content
 
     def _remember(self, content: Content | None) -> None:
@@ -296,7 +296,7 @@ class Epochs:
         self.trusts_siblings = False  # a prefill engine may get the update earlier, later or never
         logger.info("kvledger: the weights have changed; this engine shares with those that have %s", content)
 
-    def _go_private(self, *, is_cache_empty: bool) -> None:
+    def _isolate(self, *, is_cache_empty: bool) -> None:
         self._name = secrets.token_hex(4)
         self.alone = True
         self._was_alone = True

@@ -170,7 +170,7 @@ class Saves:
         """Save the recurrent states that vLLM hands over (contract G23), unless `jobs` already have them."""
         generation = self.ledger.generation(admission.request_id)
         saved = {block_id for job in jobs if job.generation == generation for block_id in job.block_ids}
-        for end, states in self._still_there(admission, handed).items():
+        for end, states in self._existing_states(admission, handed).items():
             admission.state.turn.state_positions.add(end)
             if end > named_tokens(self.plan, admission.request):
                 self._save_from_cache(admission, end)
@@ -181,7 +181,9 @@ class Saves:
         """Save the state at the request's last whole block, and the blocks that its last tokens have named."""
         request = admission.request
         end = self.plan.floor(min(final_tokens(self.plan, request, admission.planned), self.most_tokens(request)))
-        has_state = self.plan.slides and (end > request.num_prompt_tokens or self._is_cut_off_behind(admission, end))
+        has_state = self.plan.slides and (
+            end > request.num_prompt_tokens or self._ended_in_prefill_after(admission, end)
+        )
         has_new_blocks = self.plan.hit(end) > admission.offered
         if not ((has_state or has_new_blocks) and self._wants_end(request, end)):
             return []
@@ -189,7 +191,7 @@ class Saves:
         first = admission.deferred if admission in self._deferring else self._first(request)
         return self.ends.save_last(admission, end, first, now)
 
-    def _is_cut_off_behind(self, admission: Admission, end: int) -> bool:
+    def _ended_in_prefill_after(self, admission: Admission, end: int) -> bool:
         """Whether the request ends within its prompt, and has itself computed the windows at `end`. A retry needs them.
 
         The KV of a streaming-input session may have read a token that vLLM has dropped since.
@@ -296,7 +298,7 @@ class Saves:
         admission.note_step(num_scheduled)
         return self.plan.hit(min(final_tokens(self.plan, admission.request, admission.planned), most))
 
-    def _still_there(self, admission: Admission, handed: Handed) -> dict[int, dict[int, int]]:
+    def _existing_states(self, admission: Admission, handed: Handed) -> dict[int, dict[int, int]]:
         """The handed states that still exist, by position and group. vLLM may have reused a block since it noted the block."""
         groups = {group.index: group for group in self.plan.groups}
         states: dict[int, dict[int, int]] = {}
@@ -316,9 +318,9 @@ class Saves:
         tables = self._windows.tables(admission)
         if self.plan.recurrent:
             handed = output.kv_connector_block_state.boundary_state_offloads.get(request.request_id, ())
-            tables = self.plan.with_states(tables, self._still_there(admission, handed))
+            tables = self.plan.with_states(tables, self._existing_states(admission, handed))
         # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
-        if self.blocks.get_hashes:
+        if self.blocks.has_prefix_cache:
             table = self.plan.table(tables, self.blocks.has_hash)
         else:
             table = self.plan.table(reachable(self.engine.facts, self.plan, request, tables))

@@ -134,7 +134,7 @@ class SchedulerSide(OldSchedulerCalls):
         self._lookups = lookups
         self.tiers = store.tiers if store else ()
         self._clock = clock
-        self._never = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
+        self._stopped_kinds = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or a failed `CopyCheck`."""
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions(requests=self._requests)
@@ -223,7 +223,7 @@ class SchedulerSide(OldSchedulerCalls):
         self.save_limit.arrived(request)
         if unsure := self._upkeep.arrived(state):
             self._forget(unsure, self._clock(), ())  # a save checks these blocks, and stores what was evicted
-        if Kind.LOAD not in self._never:
+        if Kind.LOAD not in self._stopped_kinds:
             with self._contained("lookups"):
                 self._hits.arrived(state.hit)
 
@@ -231,7 +231,7 @@ class SchedulerSide(OldSchedulerCalls):
         """Whether `match` may offer a hit. An earlier miss does not count while the keys may be about to change."""
         state = None if self._weights.epochs.is_in_doubt else self._requests.get(request)
         with self._contained("lookups"):
-            return Kind.LOAD not in self._never and self._hits.may_hit(request, state.hit if state else None)
+            return Kind.LOAD not in self._stopped_kinds and self._hits.may_hit(request, state.hit if state else None)
         return False
 
     def match(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
@@ -252,8 +252,8 @@ class SchedulerSide(OldSchedulerCalls):
         reserved = self._ledger.reserved
         if reserved and self._waits_for_reserved(request):
             return LATER
-        if Kind.LOAD in self._never:
-            if Kind.STORE not in self._never:
+        if Kind.LOAD in self._stopped_kinds:
+            if Kind.STORE not in self._stopped_kinds:
                 with self._contained("lookups"):
                     self._hits.recheck(request, num_computed_tokens)
             return Offer(0, Reason.LOADS_STOPPED)
@@ -271,7 +271,7 @@ class SchedulerSide(OldSchedulerCalls):
         needed = min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
         if self._ledger.may_hit(request.request_id) or needed + self._ledger.reserved < self._plan.num_blocks:
             return False
-        writes.let_ask_later(request)
+        writes.clear_failed_load_flag(request)
         return True
 
     def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
@@ -391,7 +391,7 @@ class SchedulerSide(OldSchedulerCalls):
         return _Work(loads, stores, early_loads, samples, prefetches)
 
     def _emit_stores(self, output: "SchedulerOutput", now: float, *, has_loads: bool) -> list[Job]:
-        if Kind.STORE in self._never:
+        if Kind.STORE in self._stopped_kinds:
             self._saves.pending.clear()
             return []
         if self._write_back is None:
@@ -404,7 +404,7 @@ class SchedulerSide(OldSchedulerCalls):
         return stores
 
     def _sibling_loads(self) -> None:
-        if Kind.STORE not in self._never and not self._ledger.mute:
+        if Kind.STORE not in self._stopped_kinds and not self._ledger.mute:
             self.observer.faults.record("another connector loads", SIBLING_LOADS)
         self._ledger.sibling_loads()
 
@@ -450,7 +450,7 @@ class SchedulerSide(OldSchedulerCalls):
         blocks in vain. With a secret, it would pin the blocks while it encrypts them again.
         """
         has_memory = self._lookups is not None and self._lookups.memory_answers
-        may_save = Kind.STORE not in self._never and self._saves.saves_prompt(load.request)
+        may_save = Kind.STORE not in self._stopped_kinds and self._saves.saves_prompt(load.request)
         if load.was_prefetched or self.keys.secrets or not (has_memory and may_save):
             return frozenset(load.tiers)
         if not self._plan.slides:
@@ -479,7 +479,7 @@ class SchedulerSide(OldSchedulerCalls):
         known_before = self._copy_check.difference
         self._copy_check.answer(samples)
         if self._copy_check.difference and not known_before:
-            self._never = frozenset(Kind)
+            self._stopped_kinds = frozenset(Kind)
             self.heard_problems.lasting.add(cache_state.RANKS_DIFFER)
             meaning = (
                 f"{self._copy_check.difference}, although vLLM's configuration makes them copies. This engine has "
@@ -571,17 +571,17 @@ class SchedulerSide(OldSchedulerCalls):
 
     def lose(self, kinds: frozenset[Kind]) -> None:
         """A rank will never run such jobs again. A block needs every rank, so no more such jobs are made."""
-        for kind in sorted(kinds - self._never, key=str):
+        for kind in sorted(kinds - self._stopped_kinds, key=str):
             meaning = "a rank cannot run them any more, see its log; restart vLLM"
             self.observer.faults.record(f"no more {kind.value} jobs", meaning, level=logging.ERROR)
             self.heard_problems.lasting.add(cache_state.THREAD_DOWN)
-        self._never |= kinds
+        self._stopped_kinds |= kinds
 
     # -- end a request -----------------------------------------------------
 
     def ended_within_block(self, request: "Request", states: Handed) -> None:
         """vLLM aborts a request whose prompt has ended within a block. vLLM frees the blocks right after this call."""
-        if Kind.STORE not in self._never and (admission := self._admissions.current(request)):
+        if Kind.STORE not in self._stopped_kinds and (admission := self._admissions.current(request)):
             self._saves.emit_handed(admission, states, self._clock())
 
     def receipt(self, request: "Request") -> dict[str, Any] | None:
@@ -595,7 +595,7 @@ class SchedulerSide(OldSchedulerCalls):
         if self.confirmed.is_loading(request):
             writes.uncount_loaded_answer(request)
         last_saves = []
-        if Kind.STORE not in self._never and (admission := self._admissions.current(request)):
+        if Kind.STORE not in self._stopped_kinds and (admission := self._admissions.current(request)):
             last_saves = self._saves.finished(admission, self._clock())
         self._upkeep.finished(state, last_saves)
         admission = self._admissions.get(request.request_id)
@@ -696,7 +696,7 @@ class SchedulerSide(OldSchedulerCalls):
         return self._ledger.has_open_jobs() or has_news or self._copy_check.awaits_samples
 
     def _most_saved(self, request: "Request") -> int:
-        return 0 if Kind.STORE in self._never or self._ledger.mute else self._saves.most_tokens(request)
+        return 0 if Kind.STORE in self._stopped_kinds or self._ledger.mute else self._saves.most_tokens(request)
 
     def view(self) -> SideView:
         saving = frozenset(admission.request_id for admission in self._saves.pending)
@@ -718,7 +718,7 @@ class SchedulerSide(OldSchedulerCalls):
         return problems
 
     def snapshot(self) -> dict[str, Any]:
-        never = sorted(kind.value for kind in self._never)
+        never = sorted(kind.value for kind in self._stopped_kinds)
         own = {"never": never, "loads_declined": self._hits.declined, "namespace": self.keys.namespace}
         lookups = self._lookups.snapshot() if self._lookups is not None else {}
         return self.observer.snapshot() | own | {"lookups": lookups} | cache_state.for_snapshot(self.cache_problems())

@@ -113,7 +113,7 @@ class Weights:
         Usually the next request compares the weights. A running server compares them at once, because no trainer shares
         its process, and the first hit after a reset shall not be slow.
         """
-        if self.ranks.are_comparable and not (self.ranks.are_in_reach or self.ranks.are_paused()):
+        if self.ranks.are_comparable and not (self.ranks.is_in_process or self.ranks.are_paused()):
             self.epochs.hint(at_once=True)
             return
         self.adapters.written.expect_write()

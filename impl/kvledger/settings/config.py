@@ -709,7 +709,7 @@ class Settings:
         is_wanted = self.start_without_store and not self.require_store
         return is_wanted and not self.uses_local_store and not self.is_direct
 
-    def folder(self) -> DiskTier | None:
+    def disk_tier(self) -> DiskTier | None:
         """The disk tier, if `disk_dir` is set. Does not touch the disk."""
         if self.disk_dir is None:
             return None

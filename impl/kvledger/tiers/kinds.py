@@ -9,7 +9,7 @@ from kvledger.tiers.old_store import Join, OldStore
 
 KINDS: list[Callable[[Settings, Join], Tier | None]] = [
     lambda settings, join: OldStore(settings.of_old_store(), join) if settings.old_master_address else None,
-    lambda settings, _: as_seen_by(settings.tenant_id, folder) if (folder := settings.folder()) else None,
+    lambda settings, _: as_seen_by(settings.tenant_id, disk) if (disk := settings.disk_tier()) else None,
 ]
 """Each makes its tier without waiting, if the settings ask for it. A lookup asks the tiers in this order."""
 

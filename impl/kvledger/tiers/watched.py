@@ -68,7 +68,7 @@ class WatchedTier:
 
     def open(self) -> list[str]:
         """Open the tier, and return its warnings. After the first success, this only repeats the warnings. Raises OSError."""
-        with self._opening, self._judged():
+        with self._opening, self._guarded():
             return self._open() if self._warnings is None else self._warnings
 
     def _open(self) -> list[str]:
@@ -130,7 +130,7 @@ class WatchedTier:
 
     def has(self, keys: Sequence[str]) -> Iterator[bool]:
         for first in range(0, len(keys), KEYS_PER_QUESTION):
-            with self._judged():
+            with self._guarded():
                 answers = self.tier.has_each(keys[first : first + KEYS_PER_QUESTION])
             self._answers += len(answers)
             yield from answers
@@ -145,7 +145,7 @@ class WatchedTier:
         while len(answers) < len(keys) and not errors:
             some = keys[len(answers) : len(answers) + KEYS_PER_READ]
             try:
-                with self._judged(), self.silence.call(len(some) * rows.size):
+                with self._guarded(), self.silence.call(len(some) * rows.size):
                     answers += self.tier.read_each(some, rows._replace(memory=rows.memory[len(answers) * rows.pitch :]))
             except ConnectionError:  # counted as one fault; the store's memory may have the objects by now
                 answers += [FileNotFoundError()] * len(some)
@@ -170,13 +170,13 @@ class WatchedTier:
     def write(self, objects: Sequence[Stored], *, durable: bool) -> None:
         """Write the objects that the tier lacks, and count them. Raises OSError."""
         begun = running_time()
-        with self._judged():
+        with self._guarded():
             new = self.tier.write_new(objects, durable=durable)
         if new:
             self._writes.worked(f"{self.tier.name} write")
             self._count("write_file", [size for _, _, size in new], begun)
 
-    def keep_up(self, work: Callable[[], bool | None]) -> bool | None:
+    def run_upkeep(self, work: Callable[[], bool | None]) -> bool | None:
         """Run background work on the tier, and return its result. None during a pause (`rests`), which an OSError begins."""
         try:
             if not self.rests():
@@ -185,7 +185,7 @@ class WatchedTier:
                 self.tier.tidy()
                 return result
         except ConnectionError as error:
-            self._lose(str(error))
+            self._mark_unavailable(str(error))
         except OSError as error:
             self._writes.failed(f"{self.tier.name} write")
             meaning = f"{self.place} takes no new blocks ({error}); this costs hits; repair that {self.tier.name}"
@@ -203,7 +203,7 @@ class WatchedTier:
         """Remove these objects now, or if the tier is unavailable, before this process reads there again (`OwesRemoval`)."""
         for number, key in enumerate(keys):
             try:
-                with self._judged(is_watch=is_watch), self.silence.call():
+                with self._guarded(is_watch=is_watch), self.silence.call():
                     self.tier.remove(key)
             except ConnectionError:
                 self.health.lose(keys[number:])
@@ -221,7 +221,7 @@ class WatchedTier:
     # -- a tier that is unavailable --------------------------------------------
 
     @contextlib.contextmanager
-    def _judged(self, *, is_watch: bool = False) -> Iterator[None]:
+    def _guarded(self, *, is_watch: bool = False) -> Iterator[None]:
         """Guard a call to the tier: turn each error into an OSError, and note if it makes the tier unavailable.
 
         While the tier is unavailable, only the watch gets through.
@@ -231,7 +231,7 @@ class WatchedTier:
         try:
             yield
         except ConnectionError as error:
-            self._lose(str(error))
+            self._mark_unavailable(str(error))
             raise
         except KvledgerError as error:
             self.health.lose()
@@ -246,9 +246,9 @@ class WatchedTier:
         if self.tier.is_disk:
             self._faults.record(fault, f"{self.place} {what}; blocks are computed; check it, or raise that limit")
         else:
-            self._lose(f"it {what}")
+            self._mark_unavailable(f"it {what}")
 
-    def _lose(self, why: str) -> None:
+    def _mark_unavailable(self, why: str) -> None:
         if not self.health.is_lost:
             self._faults.record(f"{self.tier.name} unavailable", f"{self.place}: {why}; its objects count as misses")
         self.health.lose()
@@ -261,7 +261,7 @@ class WatchedTier:
 
     def check(self) -> None:
         """Try once to bring an unavailable tier back. The watch does this, so that no request waits for the attempt."""
-        with contextlib.suppress(OSError), self._opening, self._judged(is_watch=True):
+        with contextlib.suppress(OSError), self._opening, self._guarded(is_watch=True):
             if self.health.is_lost and not (self.silence.threads() or self._ended.is_set()):
                 self._open()
                 owed = list(self.health.owed)

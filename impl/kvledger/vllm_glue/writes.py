@@ -58,7 +58,7 @@ def count_only_loaded_tokens(request: "Request") -> None:
         stats.set(stats.num_prompt_tokens, local, arrived - local)
 
 
-def let_ask_later(request: "Request") -> None:
+def clear_failed_load_flag(request: "Request") -> None:
     """From 0.36 on, vLLM ignores a connector's answer after a failed load, even "ask again later" (contract R-25).
 
     Without vLLM's mark, the request is treated as in earlier releases. The ledger still offers it no hit.

@@ -110,7 +110,7 @@ class RankSide:
         """Each group and block that this step samples, with the sample from before its forward."""
         self._fences: dict[int, Fence] = {}
         self._load_fences = LoadFences()
-        self._told: dict[int, Job] = {}
+        self._unsubmitted: dict[int, Job] = {}
         self._unreported: set[int] = set()
         """The ids of all jobs from `bind` until `collect` has handed out their reports."""
         self._holds_stores = False
@@ -203,8 +203,8 @@ class RankSide:
                 remedy=f"rank {self._rank} works in namespace {self._agreement}: scheduler and ranks see "
                 "different model files, settings, secrets or hardware; make them equal, or set weights_version",
             )
-        if self._told:
-            self._drop_told("never submitted")
+        if self._unsubmitted:
+            self._drop_unsubmitted("never submitted")
         if self._to_sample or plan.samples:
             self._answer_samples(computed=False)
             self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
@@ -213,23 +213,23 @@ class RankSide:
         if plan.confirmed or plan.cancelled:
             self._apply_verdicts(plan)
         if plan.jobs or plan.step:
-            self._tell(plan)
+            self._receive_jobs(plan)
         for job_id in plan.cancelled:
             self._ledger.cancel(job_id)  # no fault: a client has hung up
         if plan.discard:
             self._threads.discard(plan.discard)
         for keeper in self._threads.keepers:
             keeper.follow(plan)
-        if plan.loads_at_bind and self._told:
+        if plan.loads_at_bind and self._unsubmitted:
             self._accept(Kind.LOAD)
 
-    def _tell(self, plan: StepPlan) -> None:
+    def _receive_jobs(self, plan: StepPlan) -> None:
         """Note the plan's jobs until they are submitted, and record the fence that its loads wait for.
 
         A numbered step needs its fence even without jobs, because an early load of the next step waits for it.
         """
         for job in plan.jobs:
-            self._told[job.job_id] = job
+            self._unsubmitted[job.job_id] = job
             self._unreported.add(job.job_id)
             self.meter.note_work()
         self._load_fences.bind(plan, self._record_fence)
@@ -246,7 +246,7 @@ class RankSide:
 
     def start_loads(self) -> None:
         """`RankAccept` for the step's loads, unless `bind` has started them (vLLM hook `start_load_kv`)."""
-        if self._told:
+        if self._unsubmitted:
             self._accept(Kind.LOAD)
 
     def submit_stores(self, *, forward_failed: bool) -> None:
@@ -257,8 +257,8 @@ class RankSide:
         if self._to_sample:
             self._answer_samples(computed=not forward_failed)
         if forward_failed:
-            self._drop_told("the forward failed")
-        elif self._told:
+            self._drop_unsubmitted("the forward failed")
+        elif self._unsubmitted:
             self._accept(Kind.STORE)
 
     def _answer_samples(self, *, computed: bool) -> None:
@@ -279,7 +279,7 @@ class RankSide:
         return ()
 
     def _accept(self, kind: Kind) -> None:
-        jobs = [j for j in self._told.values() if j.kind is kind]
+        jobs = [j for j in self._unsubmitted.values() if j.kind is kind]
         if not jobs:
             return
         obstacle = self._obstacle(kind)
@@ -288,7 +288,7 @@ class RankSide:
             # A confirmed store needs its fence, too: a step's output can leave before a draft model's forward has ended.
             fence = self._record_fence()
         for job in jobs:
-            del self._told[job.job_id]
+            del self._unsubmitted[job.job_id]
         if obstacle:
             self._drop(jobs, obstacle)
             return
@@ -322,15 +322,15 @@ class RankSide:
     def _late_load(self) -> None:
         self._faults.record("late load", f"no progress for {self._settings.load_timeout_s:g} s (load_timeout_s)")
 
-    def _stuck(self, count: int) -> None:
+    def _count_stuck(self, count: int) -> None:
         if count:
             bound = self._settings.transfer_timeout_s
             self._faults.record("given up", f"a call to the store has not ended within {bound:g} s", count=count)
 
-    def _drop_told(self, why: str) -> None:
+    def _drop_unsubmitted(self, why: str) -> None:
         """`RankDrop` for the jobs that were received but never submitted, because a hook was skipped or the forward raised."""
-        self._drop(self._told.values(), why)
-        self._told = {}
+        self._drop(self._unsubmitted.values(), why)
+        self._unsubmitted = {}
 
     def has_work(self) -> bool:
         """False if `collect` would neither do nor return anything, as in most decode steps.
@@ -350,7 +350,7 @@ class RankSide:
             self._forward = True  # once per step: a poll between steps must not wait
             self._ledger.wait_report(IDLE_WAIT_S, only_stores=not self._loads)
         stuck = self._ledger.expire()
-        self._stuck(len(stuck))
+        self._count_stuck(len(stuck))
         self._given_up.update(stuck)
         self._end_late_loads()
         self._given_up &= self._threads.running()
@@ -504,7 +504,7 @@ class RankSide:
         self._threads.ask_to_stop()
         for thread in self._threads.every():
             if not thread.join(max(0.1, deadline - real_time())):
-                self._leave(thread)
+                self._give_up_thread(thread)
         self._threads.end_waiting()
         for keeper in self._threads.keepers:
             keeper.close(max(0.0, deadline - real_time()) / 2)  # the client needs the rest
@@ -515,8 +515,8 @@ class RankSide:
             tier.close(max(0.0, deadline - real_time()))
         self._faults.flush()
 
-    def _leave(self, thread: WorkerThread[Any]) -> None:
+    def _give_up_thread(self, thread: WorkerThread[Any]) -> None:
         """Give up a thread that is still inside a call at shutdown. A staged call can reach only its slot, so its jobs may end."""
         logger.warning("rank %d: the thread %s is still inside a store call at shutdown", self._rank, thread.name)
         if not self._settings.is_direct:
-            self._stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(thread)))
+            self._count_stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(thread)))

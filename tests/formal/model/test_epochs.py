@@ -54,7 +54,7 @@ class Vllm:
         self.step = step
         self.are_readable = state["reads"] == "all"
         self.are_comparable = state["reads"] != "none"
-        self.are_in_reach = step != "RemoteReset"
+        self.is_in_process = step != "RemoteReset"
         self.at_start = content_of("start", state["reads"])
         self.is_outdated = False
 

@@ -140,7 +140,7 @@ def trusted_code():
 
 def never_equal():
     """New weights get private keys, although they can be read."""
-    return mock.patch.object(Epochs, "_share_by_content", lambda self, _content: self._go_private(is_cache_empty=False))
+    return mock.patch.object(Epochs, "_share_by_content", lambda self, _content: self._isolate(is_cache_empty=False))
 
 
 def old_blocks():

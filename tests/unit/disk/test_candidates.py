@@ -21,7 +21,7 @@ def sampled(plain, superseded=(), *, whole=True, begins_at=0, used_bytes=0):
     made = Candidates()
     for at in (begins_at, NOW):
         made.note_writes(at, at, used_bytes)
-    made.add_sample(files(plain) + files(superseded, superseded=True), is_whole_folder=whole)
+    made.add_sample(files(plain) + files(superseded, superseded=True), is_whole_tier=whole)
     return made
 
 
@@ -36,17 +36,17 @@ def test_the_oldest_tenth_of_a_sample_is_due_and_the_older_half_of_a_whole_folde
 
 def test_the_older_half_of_a_sample_waits_for_a_later_sample_and_no_file_is_taken_twice():
     made = sampled(range(1, 21), whole=False)
-    made.add_sample(files([3, 50]), is_whole_folder=False)
-    made.add_sample([], is_whole_folder=False)
+    made.add_sample(files([3, 50]), is_whole_tier=False)
+    made.add_sample([], is_whole_tier=False)
     assert take(made) == [1, 2, 3]
-    made.add_sample(files([40]), is_whole_folder=False)
+    made.add_sample(files([40]), is_whole_tier=False)
     assert take(made) == [*range(4, 11), 40]
 
 
 def test_a_taken_file_that_was_not_deleted_can_be_taken_again():
     made = sampled([1])
     assert (take(made), made.oldest_ns()) == ([1], 0)
-    made.add_sample(files([1]), is_whole_folder=True)
+    made.add_sample(files([1]), is_whole_tier=True)
     assert take(made) == [1]
 
 
@@ -76,8 +76,8 @@ def test_what_the_folder_had_at_the_start_counts_once_as_written_since_its_oldes
 def test_a_full_pool_takes_only_due_files_and_no_further_superseded_file(monkeypatch):
     monkeypatch.setattr(module, "MOST_CANDIDATES", 2)
     made = sampled([1, 2, 3, 4], [5, 6])
-    made.add_sample(files(range(10, 20)) + files([7], superseded=True), is_whole_folder=False)
-    made.add_sample(files([99]), is_whole_folder=False)
+    made.add_sample(files(range(10, 20)) + files([7], superseded=True), is_whole_tier=False)
+    made.add_sample(files([99]), is_whole_tier=False)
     assert take(made) == [5, 6, 1, 2, 10, 99]
 
 

@@ -361,7 +361,7 @@ class TestPlace:
         "written", ["/mnt/my ssd", "file:///mnt/my%20ssd", "file://localhost/mnt/my ssd", " /mnt/my ssd/"]
     )
     def test_a_folder_is_read_as_people_write_it(self, written):
-        assert str(load_settings({"disk_dir": written}, {}).folder().root) == "/mnt/my ssd"
+        assert str(load_settings({"disk_dir": written}, {}).disk_tier().root) == "/mnt/my ssd"
 
     @pytest.mark.parametrize(
         "written", ["/a,/b", "/a:/b", "/a; /b", '["/a", "/b"]', "s3://bucket", "file://host/a", ["/a"]]

@@ -30,7 +30,7 @@ EVENTS = [
 class Readable(Ranks):
     are_readable = True
     are_comparable = True
-    are_in_reach = False
+    is_in_process = False
     is_blind = False
 
     def are_paused(self):
@@ -109,7 +109,7 @@ def test_blocks_get_only_the_salt_of_the_adapter_that_computed_them(originals, f
     for seed in range(1000):
         chance = random.Random(seed)
         engine = Engine(chance.randint(1, 2), originals, folders)
-        engine.ranks.are_in_reach = place == "program"
+        engine.ranks.is_in_process = place == "program"
         history = []
         try:
             for _ in range(12):

@@ -184,9 +184,9 @@ def test_the_objects_of_a_store_that_is_away_are_misses_so_that_the_load_asks_th
 def test_upkeep_that_finds_the_store_away_asks_for_no_repair(exits):
     old = Old(exits)
     old.master_answers.side_effect = [False, True]
-    assert old.keep_up(lambda: True) is None
+    assert old.run_upkeep(lambda: True) is None
     old.check()
-    assert (old.keep_up(lambda: True), old.faults.counts()) == (True, UNAVAILABLE)
+    assert (old.run_upkeep(lambda: True), old.faults.counts()) == (True, UNAVAILABLE)
 
 
 def test_a_silent_get_keeps_the_store_away_although_its_master_answers(old):

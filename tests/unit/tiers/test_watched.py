@@ -114,7 +114,7 @@ class Watched(WatchedTier):
         return keys
 
     def cut_off(self) -> None:
-        self.keep_up(mock.Mock(side_effect=CUT_OFF))
+        self.run_upkeep(mock.Mock(side_effect=CUT_OFF))
 
 
 @pytest.fixture
@@ -328,7 +328,7 @@ def test_a_write_counts_only_its_new_objects(watched, durable):
 
 def test_upkeep_opens_the_tier_first_and_tidies_it_last(watched):
     tier = watched()
-    assert tier.keep_up(lambda: tier.put("new"))
+    assert tier.run_upkeep(lambda: tier.put("new"))
     assert [name for name, _, _ in tier.calls.mock_calls] == ["open", "write_new", "tidy"]
 
 
@@ -341,11 +341,11 @@ def test_after_a_failed_write_only_upkeep_rests_and_then_tries_again(watched, tr
     tier = watched()
     tier.calls.write_new.side_effect = [BROKEN, trial]
     for _ in range(2):
-        assert tier.keep_up(lambda: tier.put(key)) is None
+        assert tier.run_upkeep(lambda: tier.put(key)) is None
         assert tier.finds()
         tier.clock.now += WRITE_REST_S / 2
     assert tier.faults.counts() == {"shelf error": 1}
-    tier.keep_up(lambda: tier.put(key))
+    tier.run_upkeep(lambda: tier.put(key))
     assert tier.rests() == rests
     assert ("shelf write breaker closed" in tier.faults.transitions()) == has_recovered
 

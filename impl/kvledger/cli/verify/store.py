@@ -62,7 +62,7 @@ def config_for_check(
     if settings.write_policy == "write_back":
         say("the check uses write_policy = 'write_through', because it loads each prompt right after computing it")
     prefix = PREFIX + secrets.token_hex(8)
-    disk = settings.folder()
+    disk = settings.disk_tier()
     if disk is not None and disk.is_read_only():
         say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None

@@ -115,11 +115,11 @@ class Hits:
         self._clock = context.clock
         self._meter = context.meter
         self._token_s = lambda: context.observer.token_time.seconds
-        self._asked = lookups
+        self._lookups = lookups
         self._forget = forget
-        self._again = StoredAgain(settings, self._meter, self._clock())
+        self._stored_again = StoredAgain(settings, self._meter, self._clock())
         # Without vLLM's prefix cache, no request can hit the blocks that another request has loaded.
-        self._in_flight = LoadsInFlight(settings.shared_load_wait_s if context.blocks.get_hashes else 0.0)
+        self._in_flight = LoadsInFlight(settings.shared_load_wait_s if context.blocks.has_prefix_cache else 0.0)
         self.overtaking = Overtaking(settings.hit_wait_s, self._clock, self._token_s, self._engine)
         self.prefetches = WaitingHits(self._in_flight.has, prefetch_blocks)
         self._was_step_long = False
@@ -139,9 +139,9 @@ class Hits:
         return self.prefetches.have_news
 
     def arrived(self, state: HitState) -> None:
-        if self._asked is not None:
+        if self._lookups is not None:
             # Behind a long step the request may have to wait, and its prefetch can begin a whole step earlier.
-            self._asked.arrived(state, asks_now=self._was_step_long and bool(self.prefetches.most_blocks))
+            self._lookups.arrived(state, asks_now=self._was_step_long and bool(self.prefetches.most_blocks))
             self.prefetches.waits(state)
 
     def may_hit(self, request: "Request", state: HitState | None = None) -> bool:
@@ -149,20 +149,20 @@ class Hits:
 
         With `--max-num-inflight-kv-loads`, a miss in vLLM's queue of loads would hold back all hits behind it.
         """
-        if self._asked is None or self._asked.obstacle(request) is not None:
+        if self._lookups is None or self._lookups.obstacle(request) is not None:
             return False
-        return state is None or not self._asked.is_miss(state)
+        return state is None or not self._lookups.is_miss(state)
 
     def new_step(self, scheduled_tokens: int = 0) -> None:
         self._was_step_long = 2 * scheduled_tokens > self._engine.facts.step_tokens
         if self.overtaking.is_stopped_by_lookup and not self._was_step_long:
             self.prefetches.skip_step()  # a prefetch that its load takes over at once only slows that load
         self.overtaking.new_step()
-        if self._asked is not None:
+        if self._lookups is not None:
             while self._may_have_tail:
-                self._asked.recheck_tail(self._may_have_tail.pop())
-            self._asked.new_step()
-            self._hear_rechecks(self._asked)
+                self._lookups.recheck_tail(self._may_have_tail.pop())
+            self._lookups.new_step()
+            self._apply_rechecks(self._lookups)
         while self._unused:
             self._count_unused(self._unused.pop())
 
@@ -183,23 +183,23 @@ class Hits:
 
         A request whose load has failed is skipped, because it has had its lookup.
         """
-        if self._asked is not None and self._ledger.may_hit(request.request_id):
-            self._asked.recheck_prompt(request, num_computed_tokens)
-            self._hear_rechecks(self._asked)
+        if self._lookups is not None and self._ledger.may_hit(request.request_id):
+            self._lookups.recheck_prompt(request, num_computed_tokens)
+            self._apply_rechecks(self._lookups)
 
-    def _hear_rechecks(self, lookups: RequestLookups) -> None:
+    def _apply_rechecks(self, lookups: RequestLookups) -> None:
         while gone := lookups.rechecks.gone(self._ledger.epoch):
             lookups.rechecks.missed(gone.names[0])
             self._forget(gone.names, gone.asked_at, gone.names[:1])
 
     def saved(self, job: Job) -> None:
         """A save has ended."""
-        if self._asked is not None:
-            self._asked.rechecks.saved(len(job.hashes))
+        if self._lookups is not None:
+            self._lookups.rechecks.saved(len(job.hashes))
 
     def waiting(self) -> frozenset[str]:
         """The ids of the requests that have a lookup and are not admitted yet."""
-        return self._asked.waiting() if self._asked is not None else frozenset()
+        return self._lookups.waiting() if self._lookups is not None else frozenset()
 
     def match(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
         """`ExternalHit`: what the store can add to `num_computed_tokens`. `accepted` counts this step's loads without a job.
@@ -232,16 +232,16 @@ class Hits:
         return min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
 
     def _offer(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
-        if self._asked is None:
+        if self._lookups is None:
             return Offer(0, Reason.LOADS_OFF)
         request = state.request
-        if isinstance(candidates := self._asked.candidates(request), Reason):
+        if isinstance(candidates := self._lookups.candidates(request), Reason):
             self.recheck(request, num_computed_tokens)
             return Offer(0, candidates)
         names, most = candidates
         local = self._plan.count(num_computed_tokens)
-        self._asked.rechecks.ask(names, local)
-        self._hear_rechecks(self._asked)
+        self._lookups.rechecks.ask(names, local)
+        self._apply_rechecks(self._lookups)
         if most <= num_computed_tokens:
             return Offer(0, Reason.FULL_HIT)
         if self._plan.end(local) < num_computed_tokens:
@@ -252,7 +252,7 @@ class Hits:
             return LATER
         if not self._may_load(accepted):
             return Offer(0, Reason.TOO_MANY_LOADS)
-        asked = self._answer(self._asked, state, names, local, most)
+        asked = self._answer(self._lookups, state, names, local, most)
         if asked is None:
             return LATER
         self._note(asked, names)
@@ -263,9 +263,9 @@ class Hits:
             keep_state_at(request, max(request.shared_prefix_boundary, shared))
         tokens = asked.tokens(self._plan)
         tier = _slowest(map(asked.lookup.place, asked.found())) if asked.lookup.places else None
-        asked.declined = not self._pays(state, tokens, tier)
+        asked.declined = not self._is_worth_loading(state, tokens, tier)
         if asked.declined and tier and tokens >= self._settings.min_load_tokens:
-            self._asked.leave_out(state, tier, tokens)
+            self._lookups.leave_out(state, tier, tokens)
             return self._offer(state, num_computed_tokens, accepted)
         return Offer(0 if asked.declined else tokens, self._why_lookup_ends(asked, most - num_computed_tokens))
 
@@ -299,8 +299,8 @@ class Hits:
             return
         asked.noted = True
         lookup = asked.lookup
-        if lookup.missed is not None and self._asked is not None:
-            self._asked.rechecks.missed(lookup.missed)
+        if lookup.missed is not None and self._lookups is not None:
+            self._lookups.rechecks.missed(lookup.missed)
             end = asked.first + lookup.found
             not_asked = [names[i] for i in self._plan.not_seen(asked.first, end)]
             self._forget([*names[end:], *not_asked], lookup.asked_at, [lookup.missed])
@@ -318,7 +318,7 @@ class Hits:
             self._costs[tier] = LoadCost(self._token_s, SLOW_DISK if tier and tier.is_disk else SLOW_STORE)
         return self._costs[tier]
 
-    def _pays(self, state: HitState, tokens: int, tier: Tier | None) -> bool:
+    def _is_worth_loading(self, state: HitState, tokens: int, tier: Tier | None) -> bool:
         """Whether a hit of this length is better loaded than computed."""
         if tokens < self._settings.min_load_tokens:
             return False
@@ -337,7 +337,7 @@ class Hits:
         request_id = request.request_id
         prefetched_since = state.prefetched_since
         self._leave_queue(state)
-        asked = self._asked.take(state) if self._asked is not None else None
+        asked = self._lookups.take(state) if self._lookups is not None else None
         if asked is not None and asked.noted:
             self._meter.add(metrics.LOOKUP_TOKENS, tokens, "hit")
             if tokens > 0:
@@ -345,7 +345,7 @@ class Hits:
             else:
                 self._unused.append(asked)
         if tokens <= 0:
-            if self._plan.tail_unit and self._asked is not None:
+            if self._plan.tail_unit and self._lookups is not None:
                 self._may_have_tail.append(request)
             return None
         if asked is None or not asked.tokens(self._plan):
@@ -415,11 +415,11 @@ class Hits:
             self._cost(_slowest(load.places)).has_failed = bool(bad) and settled.current
         if bad:
             self._forget(bad, now, bad)
-            if settled.current and self._asked is not None:
-                self._asked.forget()  # earlier answers may promise the same missing blocks
+            if settled.current and self._lookups is not None:
+                self._lookups.forget()  # earlier answers may promise the same missing blocks
         elif load is not None:
             self._cost(_slowest(load.places)).took(load.tokens, seconds, was_prefetched=load.was_prefetched)
-        if again := self._again.end(settled, load.places if load else (), now):
+        if again := self._stored_again.end(settled, load.places if load else (), now):
             self._forget(again, now, ())
         return load
 
@@ -428,12 +428,12 @@ class Hits:
         self._in_flight.end(state)
         self.overtaking.has_loaded(state)
         self.prefetches.has_left(state)
-        if self._asked is not None:
-            self._asked.take(state)
+        if self._lookups is not None:
+            self._lookups.take(state)
 
     def reset(self) -> None:
         """After a cache reset, drop all earlier lookups, and let no request wait for an earlier load."""
         self._in_flight.clear()
         self.prefetches.clear()
-        if self._asked is not None:
-            self._asked.forget()
+        if self._lookups is not None:
+            self._lookups.forget()

@@ -166,7 +166,7 @@ class RequestLookups:
         has_news = newest is asked.probe and newest.found
         has_just_waited = self._step <= asked.open_in_step + 1  # with long steps, it would otherwise wait for ever
         is_old = newest.age_s(self._real_clock()) >= MISS_VALID_S
-        if has_news or has_just_waited or not (is_old and self._probe_pays(lookup.missed)):
+        if has_news or has_just_waited or not (is_old and self._is_worth_probing(lookup.missed)):
             return 0 if asked.probe is None else self._lookups.result(asked.probe, 0.0)
         asked.probe = self._lookups.ask([lookup.missed], lookup.epoch, partial(Lookup, left_out=lookup.left_out))
         had_time = 2 * self._wait_allowance_s >= self._step_wait_s
@@ -177,7 +177,7 @@ class RequestLookups:
             self._late_probes.append(self._clock())
         return found
 
-    def _probe_pays(self, missed: bytes) -> bool:
+    def _is_worth_probing(self, missed: bytes) -> bool:
         """Whether to probe for this block. A slow store would delay each admission, so it gets only probes for known blocks."""
         late = self._late_probes
         is_slow = len(late) == LATE_PROBES and self._clock() < late[-1] + PROBE_PAUSE_S

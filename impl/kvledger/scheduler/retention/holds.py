@@ -29,11 +29,11 @@ class Hold:
 
 
 class Holds:
-    """At most `max_blocks` different blocks. `give_way` is called for each hold that a limit ends or shortens."""
+    """At most `max_blocks` different blocks. `on_cut_short` is called for each hold that a limit ends or shortens."""
 
-    def __init__(self, max_blocks: int, give_way: Callable[[], None]) -> None:
+    def __init__(self, max_blocks: int, on_cut_short: Callable[[], None]) -> None:
         self._max_blocks = max_blocks
-        self._give_way = give_way
+        self._on_cut_short = on_cut_short
         self._holds: dict[Hold, None] = {}  # the oldest first
         self._names = 0
         self._successors: dict[Hold, Hold] = {}
@@ -50,7 +50,7 @@ class Holds:
         if len(hold.names) > most:
             hold.names = hold.names[:most]
             hold.path = hold.last_hit = ()
-            self._give_way()
+            self._on_cut_short()
         if not hold.names:
             return
         self._count(hold.names)
@@ -95,7 +95,7 @@ class Holds:
     def shrink(self, blocks: int) -> None:
         while len(self.blocks) > blocks or len(self._holds) > MAX_HOLDS or self._names > MAX_NAMES:
             self.drop(next(iter(self._holds)))
-            self._give_way()
+            self._on_cut_short()
 
     def drop(self, hold: Hold) -> None:
         if hold not in self._holds:

@@ -35,7 +35,7 @@ class LeaseRenewer:
         shards: int,
         max_blocks: int,
         object_bytes: int,
-        give_way: Callable[[], None],
+        on_cut_short: Callable[[], None],
         faults: Faults,
         meter: Meter,
         clock: Callable[[], float],
@@ -44,7 +44,7 @@ class LeaseRenewer:
         self._faults = faults
         self._meter = meter
         self._clock = clock
-        self._holds = Holds(max_blocks, give_way)
+        self._holds = Holds(max_blocks, on_cut_short)
         self._leases_of = partial(Leases, self._exists, keys, shards)
         self._leases = self._leases_of("")
         self._to_search: set[bytes] = set()
@@ -112,7 +112,7 @@ class LeaseRenewer:
             if is_due:
                 self._rounds.due_at = real_time() + RENEW_S
                 leases.renew(self._still_kept())
-                self._give_way_if_starved(leases)
+                self._shrink_if_store_is_full(leases)
             leases.search(names)
             self._drop_replaced(leases)
             self._has_failed = False
@@ -129,7 +129,7 @@ class LeaseRenewer:
             if leases is self._leases:  # after a reset, the old objects prove nothing
                 self._holds.drop_replaced(leases.found)
 
-    def _give_way_if_starved(self, leases: Leases) -> None:
+    def _shrink_if_store_is_full(self, leases: Leases) -> None:
         """The thread asks for room itself, because an engine whose agents all wait saves nothing."""
         now = self._clock()
         is_full = bool(leases.found) and is_no_space(self._client.try_room(self._room_key, self._room_bytes))

@@ -49,7 +49,7 @@ class Retention:
             f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
             "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"
         )
-        self._give_way = partial(self.faults.record, "keep cut short", meaning)
+        self._on_cut_short = partial(self.faults.record, "keep cut short", meaning)
         self._renewer: LeaseRenewer | None = None
         if client is not None:
             self._renewer = LeaseRenewer(
@@ -58,7 +58,7 @@ class Retention:
                 shards=shards,
                 max_blocks=self._max_blocks,
                 object_bytes=self.plan.shard_bytes,
-                give_way=self._give_way,
+                on_cut_short=self._on_cut_short,
                 faults=self.faults,
                 meter=context.meter,
                 clock=self.clock,
@@ -69,7 +69,7 @@ class Retention:
         room = self._max_blocks - (self._renewer.blocks if self._renewer is not None else 0)
         if self._soft_pins.add(job.hashes, job.epoch, self.clock(), most=room):
             return True
-        self._give_way()
+        self._on_cut_short()
         return False
 
     def arrived(self, state: TurnState) -> KeptPrefix | None:

@@ -52,10 +52,10 @@ class Transfer(abc.ABC):
         """Prepare the job's run. It has failed already if it needs the store, and the store is unavailable."""
         run = JobRun(job, fence, self.context.objects.object_keys(job), self.context.objects.object_groups(job))
         if self._needs_store(job) and not self.context.store_health.allow(job.kind.value):
-            self.leave_store_alone(run)
+            self.fail_as_unavailable(run)
         return run
 
-    def leave_store_alone(self, run: JobRun) -> None:
+    def fail_as_unavailable(self, run: JobRun) -> None:
         """Fail the job without a call, because the store is unavailable."""
         self.context.faults.record(f"{run.job.kind.value} not tried", "the store is unavailable")
         run.outcome.worsen(Result.UNAVAILABLE)

@@ -82,7 +82,7 @@ class Store:
         for at, written in enumerate(self.written, 1):
             candidates.note_writes(at, written, 0)
         sample = [Candidate(self.files[key][0], n, 0, 0, key in self.folder.superseded) for n, key in enumerate(keys)]
-        candidates.add_sample(sample, is_whole_folder=True)
+        candidates.add_sample(sample, is_whole_tier=True)
         (file,) = candidates.take(1, has_new_sample=True)
         del self.files[keys[file.path]]
 

@@ -103,7 +103,7 @@ class Keeper:
             self._errands.put((step, running_time()), size=0)
 
     def _add(self, work: Callable[[], bool | None], blocks: int) -> None:
-        if dropped := self._errands.put((partial(self._tier.keep_up, work), running_time()), size=blocks):
+        if dropped := self._errands.put((partial(self._tier.run_upkeep, work), running_time()), size=blocks):
             meaning = f"{self._tier.place} is too slow, so some blocks are not copied"
             self._context.faults.record(f"{self._tier.tier.name} behind", meaning, count=len(dropped))
 

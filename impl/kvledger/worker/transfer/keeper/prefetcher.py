@@ -292,7 +292,7 @@ class Prefetcher:
         with held:
             try:
                 if self._may_put():
-                    self._tier.keep_up(partial(self._copy_missing, blocks, group, slot))
+                    self._tier.run_upkeep(partial(self._copy_missing, blocks, group, slot))
                     found = self._in_memory(blocks, group.positions)
             finally:
                 with self._changed:

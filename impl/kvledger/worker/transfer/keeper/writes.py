@@ -105,7 +105,7 @@ class SlotWrites:
         is_current: bool | None = False
         try:
             self._tier.remove([key for one in work if isinstance(one, list) for key in one])
-            is_current = self._tier.keep_up(lambda: self._write_unless_cleared(batches))
+            is_current = self._tier.run_upkeep(lambda: self._write_unless_cleared(batches))
         finally:
             if not is_current:
                 self._give_back(self._queue.drop_waiting())

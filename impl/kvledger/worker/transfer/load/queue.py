@@ -153,7 +153,7 @@ class LoadQueue:
         The tier may have had only the shard of another rank, or may have evicted them since the lookup.
         """
         if self._context.store_health.rests(run.job.kind.value):
-            self._load.leave_store_alone(run)
+            self._load.fail_as_unavailable(run)
             return
         self._memory.add(run, positions)
         self._wake_memory_threads()

@@ -97,8 +97,8 @@ class StagedSave:
             if job.generation in self._nan_generations:
                 faults.dropped("computed on NaN", 1)
                 progress.worsen(Result.DROPPED)
-            elif self.context.store_health.rests(NAME) and not self._takers():
-                self._leave_alone(progress)
+            elif self.context.store_health.rests(NAME) and not self._writable_keepers():
+                self._fail_as_unavailable(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
                 self._copy(progress)
@@ -124,11 +124,11 @@ class StagedSave:
         self.context.ledger.copied(job.job_id)
         self._end_batch(progress)
 
-    def _takers(self) -> list[Keeper]:
+    def _writable_keepers(self) -> list[Keeper]:
         """The keepers whose tiers take objects now."""
         return [keeper for keeper in self.keepers if keeper.takes_objects()]
 
-    def _leave_alone(self, progress: SaveProgress) -> None:
+    def _fail_as_unavailable(self, progress: SaveProgress) -> None:
         self.context.faults.record(f"{NAME} not tried", "the store is unavailable")
         progress.worsen(Result.UNAVAILABLE)
 
@@ -152,7 +152,7 @@ class StagedSave:
         job = progress.job
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
-        tier_frees_slots = self._takers() and not self.staging.quarantined()
+        tier_frees_slots = self._writable_keepers() and not self.staging.quarantined()
         is_failing = self.context.store_health.has_failed(NAME) and not tier_frees_slots
         waits_briefly = is_failing or job.is_write_back
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if waits_briefly else math.inf)
@@ -218,8 +218,8 @@ class StagedSave:
         health = self.context.store_health
         if not health.allow(NAME):
             for batch in mine:
-                if not self._to_tier_alone(batch):
-                    self._leave_alone(batch.progress)
+                if not self._save_to_tier_only(batch):
+                    self._fail_as_unavailable(batch.progress)
                     self._end(batch, Result.UNAVAILABLE)
             return
         offered = sum(len(batch.rows) for batch in mine)
@@ -255,16 +255,16 @@ class StagedSave:
 
     def _end_after_failed_call(self, batch: SlotBatch) -> None:
         may_move = batch.slot.motion.goes_on
-        if may_move or not self._to_tier_alone(batch):
+        if may_move or not self._save_to_tier_only(batch):
             failed = Result.INDETERMINATE if may_move else Result.UNAVAILABLE
             self._end(batch, failed if batch.rows else Result.DONE)
 
-    def _to_tier_alone(self, batch: SlotBatch) -> bool:
+    def _save_to_tier_only(self, batch: SlotBatch) -> bool:
         """Give the batch to the first writable tier, because the store is unavailable. False if no tier takes it.
 
         The blocks then count as saved, so that the engine does not save them again in each turn.
         """
-        if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._takers()[:1]):
+        if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._writable_keepers()[:1]):
             return False
         batch.over = True
         batch.prove(set(batch.rows))
@@ -283,7 +283,7 @@ class StagedSave:
         new = dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored)
         keys = [progress.keys[position] for progress in new for position in progress.share]
         answers = self.context.store.has(keys) if keys else []
-        if self._takers() and any(map(says_store_down, set(answers))):
+        if self._writable_keepers() and any(map(says_store_down, set(answers))):
             raise StoreCallError
         left = iter(answers)
         for progress in new:  # all at once, because a spare thread may be sending another batch of this job
@@ -367,9 +367,9 @@ class StagedSave:
 
     def _lend(self, batch: SlotBatch) -> bool:
         """Whether the first tier has taken the slot over. A tier without the slot copies from the store's memory later."""
-        takers = self._takers()
-        is_lent = bool(takers) and takers[0].writes.borrow(batch)
-        for keeper in takers[1:] if is_lent else takers:
+        writable = self._writable_keepers()
+        is_lent = bool(writable) and writable[0].writes.borrow(batch)
+        for keeper in writable[1:] if is_lent else writable:
             keeper.write_later(batch)
         return is_lent
 
