@@ -84,6 +84,7 @@ FOLDERS = {
             "impl/kvledger/scheduler/early_loads.py",
             "impl/kvledger/worker/",
             "conformance/kvledger_conformance/engine/hooks.py",
+            "harness/async_engine.py",
         ),
     ),
     "tools": Folder(
