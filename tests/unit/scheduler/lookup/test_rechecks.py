@@ -1,4 +1,4 @@
-"""Does the store still have what this engine believes stored? Asked once a minute for each block."""
+"""Does the store still have what this engine believes stored? It is asked again and again for each block."""
 
 from contextlib import ExitStack
 from functools import partial
