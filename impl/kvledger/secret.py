@@ -41,7 +41,8 @@ class Secret:
     def hide_blocks(self, space: str, hashes: Iterable[bytes]) -> list[bytes]:
         """What stands in a key in the place of each block hash. `space` is the key's text up to the shard.
 
-        So nobody can tell that two models, or two deployments, were asked the same prompt.
+        So nobody can tell that two models, or two deployments, were asked the same prompt. Engines with different
+        secrets also get different keys, so they never mistake each other's objects for damaged ones and remove them.
         """
         start = hashlib.blake2b(space.encode() + b"@", key=self._for_names, person=b"block", digest_size=32)
         hidden = []

@@ -52,6 +52,8 @@ def digests_of(tensors: Sequence[torch.Tensor], *, as_on_device: bool = False) -
 
 
 def _group(tensors: Sequence[torch.Tensor]) -> list[_Aliases]:
+    # A view of only a part of a weight, such as MLA's slices of `kv_b_proj`, is read again. Its digest cannot be derived
+    # from that of the whole weight, and leaving it out would change the keys of engines that have updated their weights.
     groups: dict[object, _Aliases] = {}
     for position, tensor in enumerate(tensors):
         header, values = _in_memory_order(tensor)

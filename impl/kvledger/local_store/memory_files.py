@@ -70,7 +70,8 @@ class Mapping:
     def make_huge(self, offset: int) -> None:
         """Ask for one huge page at `offset`, without changing a byte. Needs Linux 6.1; small pages work too.
 
-        A rank then reads the page after one page fault instead of 32, and needs no page table for it.
+        A rank then reads the page after one page fault instead of 32, and needs no page table for it. With small pages,
+        page tables cost each rank 0.2% of the store's size.
         """
         touch(self.address + offset, mmap.PAGESIZE)  # the kernel skips a range that has no page at all
         _libc.madvise(self.address + offset, HUGE_PAGE, _MADV_COLLAPSE)

@@ -2,6 +2,7 @@
 
 A hit needs the window that ends with the hit. vLLM keeps only the window of the last token, so it frees the first blocks of
 that window while decoding goes on. A reference keeps these few blocks, and moves on with each whole block of the answer.
+These references do not count toward `max_pinned_fraction`.
 
 Spec: `Kept` of the model `Answer`.
 """

@@ -6,6 +6,8 @@ models for which that is wrong.
 The first step that computes a full block of such a group asks every rank for a sample of that block. Only values that a
 step has written count. Saves wait here until the samples have agreed, which takes a step or two. After that the check
 costs nothing. If the samples differ, the engine neither saves nor loads any more. Spec: `Copies`.
+
+The samples travel with the ranks' reports, because a failed rank would block a collective operation.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence

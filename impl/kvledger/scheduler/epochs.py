@@ -10,6 +10,9 @@ A reset or a call to the ranks only raises a doubt. The next request or forward 
 - Otherwise the engine is isolated: it gets a private epoch, which no other engine has.
 
 So a digest can show a change, but cannot rule one out. With `fixed_weights`, only vLLM's own calls and a version raise a doubt.
+
+A version is trusted without comparing digests between engines. A digest depends on how the ranks divide the weights,
+whereas a version also serves engines of different sizes, and weights that cannot be read.
 """
 
 import enum

@@ -2,6 +2,8 @@
 
 Such a save is an ordinary job, with pins and a verdict. But its pins take free blocks away from vLLM. So it pins only blocks
 that no known request needs, and it is cancelled when that changes. Spec: the model `WriteBack`.
+
+A copy without a pin would delay no request, but vLLM could reuse the block while a rank reads it.
 """
 
 from collections.abc import Callable, Collection, Sequence

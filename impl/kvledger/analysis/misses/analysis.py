@@ -2,6 +2,13 @@
 
 Behind its hit, a prompt has up to three stretches. The store had the first stretch. An earlier request had the same prefix
 up to the end of the second stretch. The third stretch has a new prefix, and only marks can tell whether its text is new, too.
+
+A log does not show every save that was left out, so these tokens count as evicted although they were never stored:
+
+- A decode engine with `save_decode_cache` logs its prompts as stored, even if no prefill engine has saved them.
+- A request that runs across an update of the weights saves no further blocks.
+- With DSpark or DFlash, a block can miss because of the token or the image that follows it.
+- A state or a sliding window near the end of an earlier request may never have been saved.
 """
 
 from bisect import bisect_left

@@ -2,6 +2,8 @@
 
 A rolling hash covers each window of 32 tokens, and a window with a small hash becomes a mark. So equal texts get equal marks.
 The key decides the hash, so a reader cannot tell which windows a guessed text would choose.
+
+This uses numpy although a compiled loop would be faster, because a mistake in such a loop would crash the scheduler.
 """
 
 import functools

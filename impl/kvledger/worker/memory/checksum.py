@@ -5,6 +5,8 @@ Format 2 has 16 bytes for each part of the object that an engine of another tens
 - the *sum*: XXH3-64 of the part's bytes, seeded with the tag. A direct transfer never has the bytes in host memory, so it writes
   the inverted tag in place of the sum, and compares only the tag.
 Format 0 has no trailer. Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
+
+XXH3 was chosen for its speed. Mooncake's own optional checksum is far too slow to be the default.
 """
 
 import copy

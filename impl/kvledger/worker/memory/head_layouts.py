@@ -2,6 +2,7 @@
 
 Staged, object bytes = for each head (or equal part of them), for each layer in order, the head's bytes in the cache's
 logical order [tokens, content]. So any run of heads is one run of bytes, whatever the cache's own order is.
+An object for each head would allow the same, but would multiply the number of objects.
 
 Direct (and `Settings.objects_by_layer`), an object is the cache as it lies: a run of heads is one run of bytes in each layer.
 """
