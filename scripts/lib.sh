@@ -107,7 +107,7 @@ take_releases() {
 }
 
 # follow_moved_tests ARGUMENT...: leaves the arguments in $rest, with today's place for each folder of tests that 0.8 had
-# directly in tests/. The manual of 0.8 prints commands such as `./dev test --cuda tests/gpu/test_connector.py`.
+# directly in tests/. The manual of 0.8 prints commands such as `./dev test --deep tests/rdma`.
 follow_moved_tests() {
     local argument group
     rest=()

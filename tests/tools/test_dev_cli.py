@@ -61,7 +61,7 @@ def test_releases_are_taken_out_and_other_arguments_stay(given: list[str], taken
 @pytest.mark.parametrize(
     ("given", "today"),
     [
-        ("tests/gpu/test_connector.py::test_x[a b]", "tests/real/gpu/test_connector.py::test_x[a b]"),
+        ("tests/e2e/rl::test_x[a b]", "tests/real/e2e/rl::test_x[a b]"),
         ("./tests/refinement", "./tests/formal/refinement"),
         ("--ignore=tests/published/", "--ignore=tests/simulated/published/"),
         ("tests.twins.early_release:EarlyReleaseConnector", "tests.formal.twins.early_release:EarlyReleaseConnector"),
