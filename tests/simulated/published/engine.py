@@ -6,7 +6,7 @@ import pickle
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -277,9 +277,12 @@ class Engine:
             self._recover()
             return
         self.order.output_arrived()
+        preempted = {
+            request.request_id for request in self.scheduler.requests.values() if request.num_stale_output_tokens
+        }
         self.scheduler.update_from_output(step.output, result)
         if self.scheduler.num_spec_tokens and not self.model.config.scheduler_config.async_scheduling:
-            self.scheduler.update_draft_token_ids(self._drafts(step))
+            self.scheduler.update_draft_token_ids(self._drafts(step, preempted))
 
     def _result(self, step: Step) -> ModelRunnerOutput:
         transfers = [take() for take in step.transfers]
@@ -297,10 +300,14 @@ class Engine:
         self.has_lost_peer = False
         self.recoveries += 1
 
-    def _drafts(self, step: Step) -> DraftTokenIds:
-        """The scheduler only counts draft tokens. The script decides which of them are right."""
-        # In a pipeline, vLLM would schedule the drafts of a session's ended answer right behind its next input.
-        waiting = {
+    def _drafts(self, step: Step, preempted: Collection[str] = ()) -> DraftTokenIds:
+        """The scheduler only counts draft tokens. The script decides which of them are right.
+
+        In a pipeline, vLLM would schedule old drafts right behind a prefill, and the answer would repeat tokens even
+        without a connector. So a session between two inputs gets none, nor does a request that was `preempted` while
+        the step was in flight.
+        """
+        waiting = set(preempted) | {
             request.request_id
             for request in self.scheduler.requests.values()
             if not request.num_output_tokens or request.status is RequestStatus.WAITING_FOR_STREAMING_REQ
