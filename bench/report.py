@@ -94,8 +94,9 @@ def _where_the_method_is(benchmarks: list[str]) -> str:
 
 
 def _kvledger_build(notes: dict[str, Any]) -> str:
-    """A checkout keeps a release's version number until the next release, so the commit tells more."""
-    return f"at commit {notes['commit']}" if notes.get("commit") else str(notes["versions"]["kvledger"])
+    """The release and the commit, because a checkout keeps a release's version number until the next release."""
+    release = str(notes["versions"]["kvledger"])
+    return f"{release} at commit {notes['commit']}" if notes.get("commit") else release
 
 
 def _origin(notes: dict[str, Any]) -> str:

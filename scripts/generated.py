@@ -154,9 +154,13 @@ def by_row(values: Sequence[str]) -> str:
     return f"{usual} ({'; '.join(others)})"
 
 
+def release_of(run: Mapping[str, Any]) -> str:
+    return str(run["versions"]["kvledger"])
+
+
 def build_of(run: Mapping[str, Any]) -> str:
     """The kvledger that was measured. A checkout keeps a release's version number until the next release."""
-    return f"at commit {run['commit']}" if run.get("commit") else str(run["versions"]["kvledger"])
+    return f"{release_of(run)} at commit {run['commit']}" if run.get("commit") else release_of(run)
 
 
 def mooncake_of(run: Mapping[str, Any]) -> str:
@@ -232,15 +236,17 @@ def lead_over_in_tree(model: str) -> str:
 def gains() -> str:
     """The README's headline figures."""
     idle = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
-    result = json.loads((ROOT / "bench/results/busy_gpu/memory/result.json").read_text(encoding="utf-8"))
-    busy = result["configuration"]["rows"]["mean TTFT of hits from memory, ms"]
+    runs = (run_of("", "serving"), run_of("busy_gpu/memory"), run_of("replay"))
+    busy = runs[1]["rows"][_MEAN_HIT]
     saved = 1 - busy["kvledger"]["typical"] / busy["in-tree"]["typical"]
+    releases = " and ".join(sorted({release_of(run) for run in runs}))
     return (
+        f"Measured with kvledger {releases}:\n\n"
         "- **Time to first token (TTFT):** for an 8,192-token prompt on [a small CPU model](bench/results/result.md#real-engines), "
         f"{idle['kvledger']:,.0f} ms with a hit instead of {idle['raw'] / 1000:.1f} s without.\n"
         f"- **Under load (simulated GPU):** hits have [{saved:.0%} lower mean TTFT]"
         "(docs/reference/comparison.md#time-to-first-token) than with vLLM's in-tree Mooncake connector.\n"
-        f"- **Hit rate of coding agents (simulated models, kvledger {build_of(run_of('replay'))}):** "
+        "- **Hit rate of coding agents (simulated models):** "
         f"[{lead_over_in_tree('kimi-k3')}](docs/reference/comparison.md#hit-rate) against that connector with Kimi K3, "
         f"and {lead_over_in_tree('llama')} with Llama.\n"
     )

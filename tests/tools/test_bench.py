@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+import kvledger
 from bench import commits, plots, report, result_files
 from bench.busy_gpu.cases import FROM_MEMORY, NEW
 from bench.busy_gpu.runs import summary
@@ -182,7 +183,7 @@ def test_a_run_adds_no_plot_to_the_published_results(tmp_path: Path, monkeypatch
 def test_a_page_names_its_build_and_where_its_method_is() -> None:
     notes = report.configuration(["peers"], quick=False) | {"commit": "1234abcd"}
     page = report.page(Findings(notes=notes, tables=["a table"]))
-    assert "kvledger at commit 1234abcd" in page
+    assert f"kvledger {kvledger.__version__} at commit 1234abcd" in page
     assert "`bench/peers/runs.py` describes the method" in page
 
 
