@@ -96,6 +96,6 @@ def test_the_later_turns_compute_little_more_than_their_new_tokens(recipe, repor
 
 def test_the_manual_counts_the_chats_and_lists_their_models():
     section = PAGE.read_text(encoding="utf-8").partition("## Published recipes\n")[2]
-    listed = {line.removeprefix("- ").partition(":")[0] for line in section.splitlines() if line.startswith("- ")}
-    assert listed == {STORE_RECIPES[name].deployment.model for name in CHATS}
-    assert f" {len(CHATS)} distinct configurations " in section
+    *others, last = sorted({STORE_RECIPES[name].deployment.model for name in CHATS})
+    assert f" serve {', '.join(others)} and {last} with " in section
+    assert f"[{len(CHATS)} configurations]" in section
