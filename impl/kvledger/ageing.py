@@ -56,9 +56,20 @@ class WriteHistory:
     def begins_at(self) -> float:
         return self._readings[0][0]
 
-    def reach_back(self, at: float, written_since: float) -> None:
-        """Guess the time before the first reading: so many bytes were written from `at` up to that reading."""
-        self._readings.insert(0, (at, self._readings[0][1] - written_since))
+    def reach_back(self, objects: Sequence[tuple[float, float]], written: float) -> None:
+        """Estimate when `written` bytes were written before the first reading, from a sample of the tier's objects.
+
+        Each object is its last use and its size. A time from which the sample has no object counts as idle.
+        """
+        begins_at, count = self._readings[0]
+        earlier = sorted((used_at, size) for used_at, size in objects if used_at < begins_at)
+        sampled = sum(size for _, size in earlier)
+        count -= written
+        readings = []
+        for used_at, size in earlier:
+            readings.append((used_at, count))
+            count += written * size / sampled
+        self._readings[:0] = readings
 
     def age(self, used_at: float) -> float:
         """The bytes from that time up to the last reading."""

@@ -58,10 +58,16 @@ def test_a_history_begins_anew_only_if_the_clock_or_the_count_goes_back(reading,
     assert (history.begins_at, history.age(0)) == (begins_at, age)
 
 
-def test_a_guess_spreads_the_earlier_writes_evenly():
+def test_the_earlier_writes_are_spread_like_the_bytes_of_the_earlier_objects():
     history = history_of((10, 100), (20, 200))
-    history.reach_back(0, 40)
-    assert (history.begins_at, [history.age(at) for at in (0, 5, 10)]) == (0, [140, 120, 100])
+    history.reach_back([(2, 3), (10, 50), (0, 4), (1, 1)], 40)
+    assert (history.begins_at, [history.age(at) for at in (0, 1, 2, 10)]) == (0, [140, 120, 115, 100])
+
+
+def test_a_sample_without_an_earlier_object_leaves_the_history_as_it_is():
+    history = history_of((10, 100), (20, 200))
+    history.reach_back([(15, 1)], 40)
+    assert (history.begins_at, history.age(0)) == (10, 100)
 
 
 @pytest.mark.parametrize("burst", [0, 1], ids=["steady", "bursts between idle times"])

@@ -53,7 +53,7 @@ class Candidates:
         self._lock = threading.Lock()
         self._history = WriteHistory()
         self._unseen_writes = 0
-        """The bytes that the tier had when the history began, until the history covers them."""
+        """The bytes that the tier had when the history began, until a sample has shown how old they are."""
         self._plain: list[Candidate] = []  # a heap
         self._superseded: list[Candidate] = []  # a heap
         self._known: set[Candidate] = set()
@@ -65,11 +65,19 @@ class Candidates:
             if self._history.begins_at == now_ns:
                 self._unseen_writes = used_bytes
 
+    def knows_age(self, used_ns: int) -> bool:
+        """False for a time before the history, until the next sample."""
+        with self._lock:
+            return not self._unseen_writes or used_ns >= self._history.begins_at
+
     def add_sample(self, files: Sequence[Candidate], *, is_whole_tier: bool) -> None:
         plain = sorted(file for file in files if not file.is_superseded)
         kept = plain[: math.ceil(KEPT_SHARE * len(plain))]
         due = kept if is_whole_tier else plain[: math.ceil(DUE_SHARE * len(plain))]
         with self._lock:
+            if self._unseen_writes:
+                self._history.reach_back([(file.used_ns, cost(file.size)) for file in files], self._unseen_writes)
+                self._unseen_writes = 0
             if due:
                 self._due_ns = due[-1].used_ns
             self._push(self._plain, kept if len(self._plain) < MOST_CANDIDATES else due)
@@ -110,9 +118,6 @@ class Candidates:
         taken = []
         with self._lock:
             heap, history = self._superseded, self._history
-            if self._unseen_writes and oldest_ns < history.begins_at:
-                history.reach_back(oldest_ns, self._unseen_writes)
-                self._unseen_writes = 0
             while wanted_bytes > 0 and heap and goes_first(history.age(heap[0].used_ns), history.age(oldest_ns)):
                 taken.append(self._pop(heap))
                 wanted_bytes -= cost(taken[-1].size)

@@ -72,7 +72,7 @@ class Limit:
         with locked(f"{self._top}/usage", self._access, LOCK_WAIT_S, shared=only_reads) as file:
             usage = Usage.read(file)
             usage.given_limit = usage.given_limit or self._size or 0
-            self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
+            self.candidates.note_writes(time.time_ns(), usage.written, sum(usage.sizes))
             try:
                 yield usage
             finally:
@@ -123,7 +123,7 @@ class Limit:
                 if excess <= 0 or rounds == MOST_ROUNDS:
                     usage.count(taken, 1)
                     usage.written += size
-                    self.candidates.note_writes(time.time_ns(), usage.written, usage.used)
+                    self.candidates.note_writes(time.time_ns(), usage.written, sum(usage.sizes))
                     return len(taken)
             spare_files = min(SPARE_FILES, int(SPARE_SHARE * count))
             gone = self._evict(excess + spare_files * sum(usage.sizes) / max(1, count))
@@ -137,8 +137,11 @@ class Limit:
         with self._usage() as usage:
             excess = usage.used - FULL_FROM * min(self._limit(usage, space), usage.used + space.room)
         oldest_ns = usage.oldest_ms * 10**6
-        due = self.candidates.take_superseded(excess, oldest_ns) if 0 < oldest_ns <= time.time_ns() else []
-        if due:
+        if excess <= 0 or not 0 < oldest_ns <= time.time_ns():
+            return
+        if not self.candidates.knows_age(oldest_ns):
+            self._sample()
+        if due := self.candidates.take_superseded(excess, oldest_ns):
             self.release(_places(self._delete(due)))
 
     def lower(self) -> bool:
@@ -164,9 +167,13 @@ class Limit:
         while chosen := self.candidates.take(wanted_bytes, has_new_sample=False):
             if gone := self._delete(chosen):  # otherwise other writers have deleted or used them
                 return gone
+        look = self._sample()
+        return self._delete(self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True))
+
+    def _sample(self) -> _Look:
         look = self._look()
         self.candidates.add_sample(look.files, is_whole_tier=look.is_whole_tier)
-        return self._delete(self.candidates.take(wanted_bytes - look.bytes_gone, has_new_sample=True))
+        return look
 
     def _delete(self, files: Sequence[Candidate]) -> list[Candidate]:
         def delete_unless_used(file: Candidate) -> bool:

@@ -69,7 +69,7 @@ def test_without_another_file_superseded_files_go_only_after_a_new_sample():
 @pytest.mark.parametrize(("used_bytes", "taken"), [(700, [900]), (701, [])])
 def test_what_the_folder_had_at_the_start_counts_once_as_written_since_its_oldest_file(used_bytes, taken):
     made = sampled([500], [900], begins_at=900, used_bytes=used_bytes)
-    assert made.take_superseded(0, 950) == made.take_superseded(0, 500) == []
+    made.add_sample(files([300]), is_whole_tier=False)
     assert [file.used_ns for file in made.take_superseded(1, 400)] == taken
 
 
@@ -96,9 +96,19 @@ def test_only_the_first_second_of_2000_marks_a_file_and_a_link_is_not_followed(t
     assert Candidate.at(str(link), 3) == (5 * 10**9, str(link), 3, len("absent"), is_superseded, 0)
 
 
+@pytest.mark.parametrize(("used_bytes", "knows"), [(1, [False, True]), (0, [True, True])])
+def test_the_age_of_a_file_from_before_the_start_needs_one_sample(used_bytes, knows):
+    made = Candidates()
+    made.note_writes(900, 900, used_bytes)
+    assert [made.knows_age(at) for at in (899, 900)] == knows
+    made.add_sample([], is_whole_tier=False)
+    assert made.knows_age(899)
+
+
 def test_only_the_usage_at_the_start_stands_for_unseen_writes():
     made = sampled([500], [900], begins_at=900)
     made.note_writes(NOW, NOW, 10**6)
+    made.add_sample(files([500]), is_whole_tier=True)
     assert take(made, 1) == [900]
 
 
@@ -106,4 +116,5 @@ def test_after_a_step_back_of_the_clock_the_usage_stands_for_unseen_writes_again
     made = sampled([500], [900])
     made.note_writes(900, NOW, 10**6)
     made.note_writes(NOW, NOW + 100, 10**6)
+    made.add_sample(files([500]), is_whole_tier=True)
     assert take(made, 1) == [500]

@@ -133,3 +133,27 @@ def test_an_eviction_from_before_a_step_back_makes_no_young_state_due(tmp_path, 
     folder.touch(state)
     assert folder.demote([state]) == 1
     assert folder.has(state)
+
+
+@pytest.mark.parametrize("writes_too", [True, False], ids=["a rank", "the scheduler"])
+def test_the_night_before_a_restart_ages_no_file(tmp_path, writes_too):
+    """The folder holds 32 prompts, so the state's turn comes after four, as it does without a restart."""
+    before = full_folder(tmp_path, 32)
+    for prompt in range(32):
+        move_dates(before, keys(prompt), -12 * 3600)
+    rank = DiskTier(tmp_path)
+    superseding = rank if writes_too else DiskTier(tmp_path)
+
+    def serve(prompts):
+        for prompt in prompts:
+            write(rank, keys(prompt))
+            superseding.demote([])
+
+    serve(range(32, 56))
+    (state,) = keys(0, group=1, count=1)
+    write(rank, [state])
+    assert superseding.demote([state]) == 1
+    serve(range(56, 59))
+    assert rank.has(state)
+    serve(range(59, 61))
+    assert not rank.has(state)
