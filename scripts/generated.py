@@ -239,8 +239,7 @@ def gains() -> str:
     runs = (run_of("", "serving"), run_of("busy_gpu/memory"), run_of("replay"))
     busy = runs[1]["rows"][_MEAN_HIT]
     saved = 1 - busy["kvledger"]["typical"] / busy["in-tree"]["typical"]
-    *earlier, latest = sorted({release_of(run) for run in runs})
-    releases = f"{', '.join(earlier)} and {latest}" if earlier else latest
+    releases = " and ".join(sorted({release_of(run) for run in runs}))
     return (
         f"Measured with kvledger {releases}:\n\n"
         "- **Time to first token (TTFT):** for an 8,192-token prompt on [a small CPU model](bench/results/result.md#real-engines), "
