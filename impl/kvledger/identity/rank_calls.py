@@ -45,7 +45,8 @@ _HARMLESS_BY_REASON = {
         sleep_mode_backend supports_draft_weight_updates vocab_size""",
     "a function that only reads": """
         kvledger.identity.ranks.answer vllm.v1.executor.cuda_checkpoint_executor._validate_nccl_checkpoint""",
-    "the start of another connector of kvledger in this engine": "kvledger.sides.call_rank",
+    "the start of another connector of kvledger in this engine": """
+        kvledger.sides.call_rank kvledger.vllm_glue.nan_outputs.watch_outputs""",
 }
 HARMLESS_CALLS = frozenset(" ".join(_HARMLESS_BY_REASON.values()).split())
 
