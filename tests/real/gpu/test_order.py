@@ -57,7 +57,9 @@ def test_a_rank_that_was_built_in_inference_mode_stores_and_loads(make_rank, mod
         scenarios.jobs_between_forwards(make_rank(device="cuda", transfer_mode=mode))
 
 
-@pytest.mark.parametrize(("operator", "move"), [("index_select", scenarios.store), ("index_copy_", scenarios.load)])
+@pytest.mark.parametrize(
+    ("operator", "move"), [("index_select", scenarios.store), ("_index_put_impl_", scenarios.load)]
+)
 def test_a_copy_that_fails_half_way_has_ended_when_it_is_reported(make_rank, simulated, monkeypatch, operator, move):
     rank, launch, launches = make_rank(device="cuda"), simulated.Stream.launch, []
     assert scenarios.store(rank, 1) == [Result.DONE]

@@ -75,7 +75,8 @@ def test_a_removed_wait_is_found(store, monkeypatch, name):
         return waits
 
     monkeypatch.setattr(Fence, "wait", unless_removed(Fence.wait))
-    monkeypatch.setattr(Stream, "synchronize", unless_removed(Stream.synchronize))
+    for kind in (Stream, Event):
+        monkeypatch.setattr(kind, "synchronize", unless_removed(kind.synchronize))
     modes = ("direct", "staged") if "direct" in name or "selftest" in name else ("staged", "direct")
     runs = itertools.product((scenarios.jobs_between_forwards, scenarios.self_test), modes)
     assert any(RACE in fault(store, *run) for run in runs), f"no scenario needs the wait in {name}"
@@ -124,9 +125,11 @@ def kernels_get_host_memory(patch):
 
 
 def block_ids_stay_on_the_host(patch):
-    tensor = torch.tensor
+    to = torch.Tensor.to
     patch("kvledger.worker.memory.layout.cross_without_lock", lambda: cross)  # TorchScript would not see the next patch
-    patch(torch, "tensor", lambda data, **options: tensor(data, **options | {"device": "cpu"}))
+    patch(
+        torch.Tensor, "to", lambda tensor, *where, **how: tensor if "non_blocking" in how else to(tensor, *where, **how)
+    )
 
 
 def lanes_share_the_default_stream(patch):

@@ -1,7 +1,10 @@
 """The import of this module gives the process two simulated CUDA devices. As a pytest plugin, it fails a test that has a race.
 
 Tensors are plain tensors on "cuda:0" or "cuda:1", in every thread. An operator goes to the current stream (streams.py), and
-later runs as PyTorch's kernel for CPU. Mooncake reaches the same memory through runtime.c.
+later runs as PyTorch's kernel for CPU. Where CUDA's operator does something else, such as in deterministic mode, this device
+does that, too. A test also fails if a rank launches an operator that nobody has compared (reviewed.py).
+
+Mooncake reaches the same memory through runtime.c.
 """
 
 import contextlib
@@ -20,12 +23,27 @@ from torch import library
 from torch.utils._pytree import tree_leaves, tree_map
 
 from tests.support.cuda.build import RUNTIME, TENSORS
-from tests.support.cuda.streams import STREAMS, Access, Bytes, Event, Stream, called, check, take_races
+from tests.support.cuda.reviewed import REVIEWED
+from tests.support.cuda.streams import (
+    STREAMS,
+    SWITCHES,
+    Access,
+    Bytes,
+    Event,
+    Stream,
+    called,
+    caller,
+    check,
+    take_races,
+)
 
 DEVICES = 2
 POOL_STREAMS = 32
 COUNTS: Counter[str] = Counter()
-"""Launches by operator, and copies of host memory that is not page-locked."""
+"""Launches by operator."""
+pageable_bytes = ctypes.c_long()
+"""Of the copies that should not block, but whose host memory is not page-locked."""
+_unreviewed: list[str] = []
 
 aten = torch.ops.aten
 _runtime, _tensors = ctypes.CDLL(RUNTIME, ctypes.RTLD_GLOBAL), ctypes.PyDLL(TENSORS)
@@ -111,14 +129,14 @@ def out_of_memory(after: int = 0) -> Iterator[None]:
 def synchronize(device: Any = None) -> None:
     for stream in STREAMS:
         if stream.device.index == _index(device):
-            stream.synchronize()
+            stream.finish()
 
 
 # -- host memory ---------------------------------------------------------------
 
 
 def empty(*size: Any, pin_memory: bool = False, **options: Any) -> torch.Tensor:
-    tensor = _empty(*size, **options)
+    tensor = _empty(*size, **{"device": torch.get_default_device()} | options)
     if pin_memory:
         if tensor.is_cuda:
             raise RuntimeError("only host memory can be page-locked")
@@ -171,15 +189,17 @@ def _copy(target: torch.Tensor, source: Any, non_blocking: bool = False) -> torc
     source = torch.as_tensor(source)
     stream = current_stream((source if source.is_cuda else target).device)
     host = next((tensor for tensor in (target, source) if not tensor.is_cuda), None)
-    if host is not None and non_blocking and not _is_page_locked(host):
-        COUNTS["pageable copy"] += 1
-        # CUDA reads pageable memory before the call returns, and a call that writes such memory waits.
-        source, non_blocking = (source, False) if source.is_cuda else (source.clone(), True)
+    is_pageable = host is not None and non_blocking and not _is_page_locked(host)
+    if is_pageable:
+        pageable_bytes.value += source.nbytes
+        source = source if source.is_cuda else source.clone()  # CUDA reads such memory before the call returns
     COUNTS["copy_"] += 1
     to, of = _on_host(target), _on_host(source)
     stream.launch(Access(called("copy_"), [Bytes.of(source)], [Bytes.of(target)]), lambda: to.copy_(of))
     if host is not None and not non_blocking:
         stream.synchronize()
+    elif is_pageable and source.is_cuda:  # the driver waits, and PyTorch's debug mode does not see that
+        stream.finish()
     return target
 
 
@@ -191,7 +211,36 @@ def _rows(operator: Any, arguments: tuple[Any, ...]) -> list[int] | None:
         index = arguments[1][0]
     else:
         return None
-    return list(_on_host(index).flatten().tolist()) if index.dtype == torch.int64 else None
+    if index.dtype != torch.int64:
+        return None
+    if index.is_cuda:  # queued work may compute the index
+        current_stream(index.device).finish_writes_of(Bytes.of(index))
+    return list(_on_host(index).flatten().tolist())
+
+
+def _dispatch(overload: Any, *arguments: Any, **options: Any) -> Any:
+    operator = overload.overloadpacket
+    if operator.__name__ not in REVIEWED and "/kvledger/worker/" in caller():
+        _unreviewed.append(called(operator.__name__))
+    if operator in (aten.index_copy_, aten._index_put_impl_) and torch.are_deterministic_algorithms_enabled():
+        return _write_sorted(overload, *arguments, **options)
+    return _launch(overload, *arguments, **options)
+
+
+def take_unreviewed() -> list[str]:
+    """The operators since the last call that a rank has launched, and that nobody has reviewed."""
+    found, _unreviewed[:] = _unreviewed[:], []
+    return found
+
+
+def _write_sorted(overload: Any, target: torch.Tensor, *arguments: Any, **options: Any) -> torch.Tensor:
+    """As `index_put_with_sort_kernel`, which needs a contiguous target and contiguous values, and multiplies these by one."""
+    whole, others = target.contiguous(), list(arguments)
+    place = 2 if overload.overloadpacket is aten.index_copy_ else 1
+    values = others[place]
+    others[place] = _launch(aten.mul.Tensor, values, _empty((), dtype=values.dtype, device="cpu").fill_(1))
+    _launch(overload, whole, *others, **options)
+    return target if whole is target else target.copy_(whole)
 
 
 def _launch(overload: Any, *arguments: Any, **options: Any) -> Any:
@@ -239,7 +288,7 @@ def _cuda_memcpy(target: int, source: int, size: int) -> None:
     upload = _runtime.simulated_device_of(target) >= 0
     address = target if upload else source
     stream, span = default_stream(device.value), [Bytes(np.array([address]), size)]
-    stream.synchronize()
+    stream.finish()
     if upload:
         data = ctypes.string_at(source, size)
         access = Access("Mooncake's cudaMemcpy to the device", writes=span)
@@ -257,11 +306,11 @@ def _install() -> list[Any]:
         Stream(index)  # the default streams
     torch.empty, torch.Tensor.numpy = empty, numpy
     others, operators = library.Library("_", "IMPL"), library.Library("aten", "IMPL")
-    others.fallback(_launch, "CUDA")
+    others.fallback(_dispatch, "CUDA")
     operators.impl("copy_", _copy, "CUDA")
     # PyTorch would build these two from other operators, which touch the whole tensor.
-    operators.impl("index_copy_", lambda *arguments: _launch(aten.index_copy_.default, *arguments), "CUDA")
-    operators.impl("index.Tensor", lambda *arguments: _launch(aten.index.Tensor, *arguments), "CUDA")
+    operators.impl("index_copy_", lambda *arguments: _dispatch(aten.index_copy_.default, *arguments), "CUDA")
+    operators.impl("index.Tensor", lambda *arguments: _dispatch(aten.index.Tensor, *arguments), "CUDA")
     operators.impl(
         "set_.source_Storage", lambda t, whole: t.set_(whole, 0, [whole.nbytes() // t.itemsize], [1]), "CUDA"
     )
@@ -280,6 +329,7 @@ def _install() -> list[Any]:
         is_available=lambda: True,
         set_device=set_device,
         set_stream=set_stream,
+        set_sync_debug_mode=lambda mode: SWITCHES.update(sync_debug_mode=mode),
         synchronize=synchronize,
     )
     torch.accelerator.set_stream = set_stream
@@ -297,8 +347,13 @@ def pytest_runtest_call() -> Iterator[None]:
     try:
         yield
     finally:
-        if races := take_races():
+        races, unreviewed = take_races(), take_unreviewed()
+        if races:
             raise AssertionError(f"race on the simulated device: {races[0]}")
+        if unreviewed:
+            raise AssertionError(
+                f"nobody has reviewed the operator {unreviewed[0]}; see tests/support/cuda/reviewed.py"
+            )
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -7,6 +7,7 @@ another stream or the host touches the bytes of that work. A wait in one thread 
 import inspect
 import threading
 import traceback
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ import torch
 LOCK = threading.RLock()
 STREAMS: list["Stream"] = []
 RACES: list[str] = []
+SWITCHES = {"sync_debug_mode": "default"}
 PASSING_QUERY = 3
 """An event passes at this query. So code that asks once, and goes on, is found."""
 
@@ -62,13 +64,17 @@ class Access:
         return any(ours.overlaps(theirs) for left, right in pairs for ours in left for theirs in right)
 
 
-def called(name: str) -> str:
-    """The name, and the line that asked for this work."""
+def caller() -> str:
+    """The file and the line that asked for this work."""
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         file = frame.f_code.co_filename
         if "/support/cuda/" not in file and "/torch/" not in file:
-            return f"{name} ({Path(file).name}:{line})"
-    return f"{name} (a native thread)"
+            return f"{file}:{line}"
+    return "a native thread"
+
+
+def called(name: str) -> str:
+    return f"{name} ({Path(caller()).name})"
 
 
 def check(access: Access, own: "Stream | None" = None) -> None:
@@ -100,8 +106,30 @@ class Stream:
             while self.launched - len(self.queue) < launched:
                 self.queue.popleft()[1]()
 
-    def synchronize(self) -> None:
+    def finish(self) -> None:
         self.run_until(self.launched)
+
+    def finish_writes_of(self, wanted: Bytes) -> None:
+        """Run only as much work as gives these bytes their values."""
+        with LOCK:
+            behind = [
+                n for n, (access, _) in enumerate(reversed(self.queue)) if any(map(wanted.overlaps, access.writes))
+            ]
+            if behind:
+                self.run_until(self.launched - behind[0])
+
+    def synchronize(self) -> None:
+        """PyTorch's debug mode acts before the wait. It does not see a wait for an event."""
+        if SWITCHES["sync_debug_mode"] == "error":
+            raise RuntimeError("called a synchronizing CUDA operation")
+        if SWITCHES["sync_debug_mode"] == "warn":
+            warnings.warn("called a synchronizing CUDA operation", stacklevel=2)
+        self.finish()
+
+    def record_event(self) -> "Event":
+        event = Event()
+        event.record(self)
+        return event
 
     def query(self) -> bool:
         return not self.queue
@@ -132,6 +160,6 @@ def take_races() -> list[str]:
     """Run all queued work. Returns the races since the last call."""
     with LOCK:
         for stream in STREAMS:
-            stream.synchronize()
+            stream.finish()
         found, RACES[:] = RACES[:], []
     return found

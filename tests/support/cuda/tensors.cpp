@@ -1,4 +1,5 @@
 // Gives PyTorch for CPU the device type "cuda": memory, and the operators that only make views. device.py has the others.
+#include <ATen/Context.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
 #include <ATen/ops/_reshape_alias_native.h>
@@ -62,16 +63,23 @@ public:
 static auto *allocator = new StreamAllocator;
 static const DispatchKeySet keys(DispatchKey::CUDA);
 
+// In deterministic mode PyTorch launches a kernel that fills new memory. Any value does here.
+static Tensor filled_if_asked(Tensor made) {
+    if (made.numel() && globalContext().deterministicAlgorithms() && globalContext().deterministicFillUninitializedMemory())
+        made.fill_(127);
+    return made;
+}
+
 static Tensor make_dense(IntArrayRef size, optional<ScalarType> type, optional<Layout>, optional<Device> device,
                          optional<bool>, optional<MemoryFormat> format) {
     c10::OptionalDeviceGuard on(device);
-    return at::detail::empty_generic(size, allocator, keys, dtype_or_default(type), format);
+    return filled_if_asked(at::detail::empty_generic(size, allocator, keys, dtype_or_default(type), format));
 }
 
 static Tensor make_strided(IntArrayRef size, IntArrayRef stride, optional<ScalarType> type, optional<Layout>,
                            optional<Device> device, optional<bool>) {
     c10::OptionalDeviceGuard on(device);
-    return at::detail::empty_strided_generic(size, stride, allocator, keys, dtype_or_default(type));
+    return filled_if_asked(at::detail::empty_strided_generic(size, stride, allocator, keys, dtype_or_default(type)));
 }
 
 static Tensor &set_storage(Tensor &self, Storage storage, int64_t offset, IntArrayRef size, IntArrayRef stride) {

@@ -20,36 +20,46 @@ logger = logging.getLogger(__name__)
 def cross(
     views: list[torch.Tensor],
     columns: list[torch.Tensor],
+    lines: torch.Tensor | None,
     block_ids: list[int],
     rows: torch.Tensor,
     most: int,
-    to_device: bool,
 ) -> None:
-    """Launch the copies, `most` rows at a time. All tensors have one type.
+    """Launch the copies, `most` rows at a time. The views and the rows have one type.
 
-    Each of the `views` has a part of every block. Its column is a view of any one row, and shows where that part lies in a row.
+    Without `lines`, the blocks go to the rows. Each of the `views` has a part of every block. Its column is a view of any one
+    row, and shows where that part lies in a row. With `lines`, the rows go to the blocks, and the first three arguments are
+    `Tables`.
+
+    A new operator needs the review in docs/internals/cuda.md.
     """
-    pitch, width = rows.stride(0), rows.size(1)
-    ids = torch.tensor(block_ids, dtype=torch.int64, device=views[0].device)
+    pitch, width, device = rows.stride(0), rows.size(1), views[0].device
+    # `torch.cuda.set_sync_debug_mode` may forbid a copy that blocks. CUDA has read pageable memory when the call returns.
+    ids = torch.tensor(block_ids, dtype=torch.int64, device=rows.device).to(device, non_blocking=True)
+    if lines is not None:
+        lines = lines.to(device, non_blocking=True)
     # One buffer serves all pieces, because a stream runs its work in order.
-    buffer = torch.empty([most * pitch], dtype=rows.dtype, device=views[0].device)
+    buffer = torch.empty([most * pitch], dtype=rows.dtype, device=device)
     for first in range(0, len(block_ids), most):
         count = min(most, len(block_ids) - first)
         # This includes the gaps between the rows. PyTorch would send rows with gaps through a second, pageable host buffer.
         size = (count - 1) * pitch + width
-        on_host = rows[first].as_strided([size], [1])
-        if to_device:
+        on_host, index = rows[first].as_strided([size], [1]), ids[first : first + count]
+        if lines is not None:
+            index = torch.addcmul(lines[0], index[:, None], lines[1])
             buffer[:size].copy_(on_host, non_blocking=True)
         for number, view in enumerate(views):
             shape, strides = list(columns[number].size()), list(columns[number].stride())
             shape[0] = count
             strides[0] = pitch
             column = buffer.as_strided(shape, strides, columns[number].storage_offset())
-            if to_device:
-                view.index_copy_(0, ids[first : first + count], column)
+            if lines is not None:
+                own = columns[number].numel() // shape[-1]
+                view.index_put_([index[:, :own].view(shape[:-1])], column)
+                index = index[:, own:]
             else:
-                torch.index_select(view, 0, ids[first : first + count], out=column)
-        if not to_device:
+                torch.index_select(view, 0, index, out=column)
+        if lines is None:
             on_host.copy_(buffer[:size], non_blocking=True)
 
 

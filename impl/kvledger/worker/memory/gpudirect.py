@@ -120,7 +120,8 @@ def choose_flush(device: torch.device, protocol: str, driver: str = DRIVER) -> C
     if device.type != "cuda":
         return no_flush
     if protocol == "tcp":  # Mooncake's last cudaMemcpy may return before its bytes have arrived
-        return lambda: torch.cuda.default_stream(device).synchronize()
+        # `torch.cuda.set_sync_debug_mode` can forbid a wait for a stream, but not one for an event.
+        return lambda: torch.cuda.default_stream(device).record_event().synchronize()
     try:
         gpu = Gpu(device.index, driver)
         abilities = gpu.abilities()

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from kvledger.errors import UnsupportedError
 from kvledger.worker.memory.crossing import cross_without_lock
 from kvledger.worker.memory.streams import CopyStreams
+from kvledger.worker.memory.tables import Tables, tables_of
 
 WORDS = (torch.complex128, torch.int64, torch.int32, torch.int16, torch.uint8)
 DEVICE_BYTES = 16 << 20
@@ -317,8 +318,13 @@ class CacheLayout:
             raise ValueError(f"rows of shape {tuple(objects.shape)} for {count} blocks of {self.object_bytes} bytes")
         # Also for a few blocks: PyTorch keeps freed memory, and buffers of growing sizes could not reuse it.
         most = max(1, DEVICE_BYTES // objects.stride(0))
-        cross = cross_without_lock()
-        cross(self._views, self._columns_of_row, list(block_ids), objects.view(self._word), most, to_device)
+        views, columns, lines = self.tables if to_device else (self._views, self._columns_of_row, None)
+        cross_without_lock()(views, columns, lines, list(block_ids), objects.view(views[0].dtype), most)
+
+    @cached_property
+    def tables(self) -> Tables:
+        """What a load on a device writes to."""
+        return tables_of(self._views, self._columns_of_row)
 
     @cached_property
     def _columns_of_row(self) -> list[torch.Tensor]:
@@ -333,7 +339,8 @@ class CacheLayout:
 
     def _synchronize(self) -> None:
         if self.device.type != "cpu":
-            torch.get_device_module(self.device).current_stream(self.device).synchronize()
+            # `torch.cuda.set_sync_debug_mode` can make a wait for the stream itself raise, while the kernels still run.
+            torch.get_device_module(self.device).current_stream(self.device).record_event().synchronize()
 
     def check(self, block_ids: Sequence[int]) -> None:
         """Raise IndexError if the pool lacks one of these blocks."""

@@ -139,7 +139,7 @@ class StagingArea:
         except (RuntimeError, MemoryError, OSError) as error:
             raise ConfigError("staging_bytes", 2 * size, "this host cannot allocate so much; use less") from error
         try:
-            own = torch.empty(size, dtype=torch.uint8, pin_memory=True).zero_()
+            own = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True).zero_()
         except RuntimeError as error:  # page-locking also takes memory on the GPU, which may be full
             _take_cuda_error()
             logger.warning("kvledger: copies are slower, because staging memory cannot be page-locked (%.200s)", error)

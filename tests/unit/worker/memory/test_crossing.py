@@ -9,6 +9,7 @@ import torch
 
 from kvledger.worker.memory import crossing, layout
 from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.tables import tables_of
 
 WIDTH, UNTOUCHED = 7, -1
 
@@ -24,14 +25,14 @@ def test_exactly_the_named_blocks_and_rows_are_copied_in_pieces_of_any_size(is_s
         columns = [row[:, :3], row[:, 3:].unflatten(1, (2, 2))]
         memory = torch.full((count + 2, WIDTH + gap), UNTOUCHED)
         rows = memory[1 : count + 1, :WIDTH]
-        cross(views, columns, ids, rows, most, False)
+        cross(views, columns, None, ids, rows, most)
         assert rows.equal(torch.cat([view[ids].flatten(1) for view in before], dim=1))
         assert memory[0].eq(UNTOUCHED).all()
         assert memory.flatten()[(count + 1) * (WIDTH + gap) - gap :].eq(UNTOUCHED).all()
 
         rows += 1000
         source = memory.clone()
-        cross(views, columns, ids, rows, most, True)
+        cross(*tables_of(views, columns), ids, rows, most)
         for view, expected in zip(views, before, strict=True):
             expected[ids] += 1000
             assert view.equal(expected)
@@ -60,12 +61,13 @@ def test_a_layouts_one_buffer_has_as_many_rows_as_its_limit_allows_and_at_least_
 def test_the_buffer_and_the_ids_lie_on_the_device_and_no_copy_waits(monkeypatch, to_device):
     view, rows = torch.empty(6, 3, device="meta"), torch.empty(2, 3)
     calls = mock.Mock()
-    for owner, name in ((torch.Tensor, "copy_"), (torch.Tensor, "index_copy_"), (torch, "index_select")):
+    for owner, name in ((torch.Tensor, "copy_"), (torch.Tensor, "index_put_"), (torch, "index_select")):
         monkeypatch.setattr(owner, name, lambda *given, name=name, **more: getattr(calls, name)(*given, **more))
-    crossing.cross([view], [rows[:1]], [0, 1], rows, 2, to_device)
+    parts = tables_of([view], [rows[:1]]) if to_device else ([view], [rows[:1]], None)
+    crossing.cross(*parts, [0, 1], rows, 2)
     (((target, source), options),) = calls.copy_.call_args_list
     assert (target.is_meta, source.is_meta, options) == (to_device, not to_device, {"non_blocking": True})
-    assert (calls.index_copy_ if to_device else calls.index_select).call_args.args[2].is_meta
+    assert (calls.index_put_.call_args.args[1][0] if to_device else calls.index_select.call_args.args[2]).is_meta
 
 
 @pytest.mark.parametrize("error", [RuntimeError, OSError, AttributeError])

@@ -27,7 +27,7 @@ class Launches(TorchDispatchMode):  # type: ignore[misc]
 
     def __torch_dispatch__(self, func, _types, args=(), kwargs=None):
         name = func.overloadpacket.__name__
-        if not func.is_view and name not in ("empty", "detach_", "size", "stride", "storage_offset"):
+        if not func.is_view and name not in ("empty", "detach_", "numel", "size", "stride", "storage_offset"):
             self.calls.append((name, args))
         return func(*args, **kwargs or {})
 
@@ -60,11 +60,11 @@ def rows_with_trailers(count: int) -> torch.Tensor:
 def test_operators_do_not_grow_with_layers(name, heads_first):
     layout, rows = allocated(name[:5], heads_first, extensible="extensible" in name), rows_with_trailers(BLOCKS)
     assert layout.segments_per_object == (1 if name[0] == "B" else len(LAYERS))
-    for copy in (layout.gather, layout.scatter):
-        for blocks, expected in ((1, 2), (25, 2), (BLOCKS, 10)):  # a device also gets the block ids
+    for copy, of_a_piece in ((layout.gather, 2), (layout.scatter, 3)):
+        for blocks, pieces in ((1, 1), (25, 1), (BLOCKS, 5)):  # a device also gets the block ids, and a load's lines
             with Launches() as launches:
                 copy(range(blocks), rows[:blocks])
-            assert len(launches.calls) == expected
+            assert len(launches.calls) == pieces * of_a_piece
             crossings = [args[:2] for operator, args in launches.calls if operator == "copy_"]
             assert {tensor.is_contiguous() for pair in crossings for tensor in pair} == {True}
 

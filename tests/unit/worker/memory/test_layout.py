@@ -12,6 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from kvledger.worker.memory import crossing
 from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.tables import tables_of
 from tests.support.limits import HANG_S
 from tests.unit.refusals import refuses
 
@@ -218,7 +219,7 @@ def test_copies_for_a_device_are_right_with_torchscript_and_without(monkeypatch,
     cross = crossing.cross_without_lock.__wrapped__()
     assert (cross is not crossing.cross) == has_script
     blocks, rows = torch.arange(12).view(4, 3), torch.zeros(3, 5, dtype=torch.int64)[:, :3]
-    cross([blocks], [rows[:1]], [3, 0, 2], rows, 2, False)
+    cross([blocks], [rows[:1]], None, [3, 0, 2], rows, 2)
     assert rows.equal(blocks[[3, 0, 2]])
-    cross([blocks], [rows[:1]], [0, 1, 3], rows, 2, True)
+    cross(*tables_of([blocks], [rows[:1]]), [0, 1, 3], rows, 2)
     assert rows.equal(blocks[[0, 1, 3]])
