@@ -1,10 +1,14 @@
-"""Whether engines of other tensor parallel sizes read this one's objects, decided once, at start.
+"""Whether engines of other tensor parallel sizes read this one's objects, decided at the start.
 
 An object holds one rank's heads in known places (`worker/memory/head_layouts.py`), and its key says which of how many shards it
 is. So an engine writes as many objects as it has ranks. An engine with another number of ranks reads the heads that it needs,
 from one object or from several (`Heads.pieces`).
+
+No process sees every obstacle. A pipeline stage may know only its own layers, and only a rank's tensors show the heads of each
+layer. So each process decides for itself, and the engine shares only if all of them do (`Sides`).
 """
 
+import logging
 from typing import TYPE_CHECKING
 
 from kvledger.cache.drafts import heads_differ
@@ -14,6 +18,8 @@ from kvledger.errors import ConfigError
 from kvledger.keys import Heads
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import CacheGroup, cache_groups, layer_sizes_differ
+
+logger = logging.getLogger(__name__)
 
 HEAD_MAJOR = ("LBHNC", "BLHNC")
 """Layouts of vLLM's in which a block keeps each head in one piece, and a layer's heads side by side."""
@@ -52,9 +58,15 @@ def share_heads(
         )
     if not obstacle:
         return plan.with_replicas(ranks // shards), Heads(total, shards)
+    give_up_sharing(settings, obstacle)
+    return plan, None
+
+
+def give_up_sharing(settings: Settings, obstacle: str) -> None:
+    """Log why this engine shares only with engines of its own size. Raises ConfigError with `share_tp: on`."""
     if settings.share_tp == "on":
         raise ConfigError(field="share_tp", value="on", remedy=f"{obstacle}; set share_tp to auto or off")
-    return plan, None
+    logger.debug("kvledger: other tensor parallel sizes cannot share this engine's KV: %s", obstacle)
 
 
 def _obstacle(

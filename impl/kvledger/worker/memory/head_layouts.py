@@ -20,21 +20,26 @@ from kvledger.keys import Piece
 from kvledger.worker.memory.layout import WORDS, CacheLayout, LayerLayout, stacked
 
 
+class InseparableHeadsError(UnsupportedError):
+    """A rank cannot find the heads in a layer's cache. It can still store whole blocks, for engines of its own size."""
+
+
 class HeadsFirst(CacheLayout):
     """All layers of one cache group on one rank, which has `parts` heads. For staged transfers only.
 
     Raises:
-        UnsupportedError: a layer's cache is not [blocks, heads, tokens, content], or has other heads.
+        InseparableHeadsError: a layer's cache is not [blocks, heads, tokens, content], or has other heads.
     """
 
     def __init__(self, layers: Sequence[LayerLayout], parts: int) -> None:
         super().__init__(layers)
         for layer in layers:
-            if layer.tensor.dim() != 4 or layer.tensor.shape[1] % parts or layer.tensor.shape[0] % self.num_blocks:
-                raise UnsupportedError(
+            shape = tuple(layer.tensor.shape)
+            if len(shape) != 4 or shape[1] % parts or shape[0] % self.num_blocks or layer.tensor.stride(-1) != 1:
+                raise InseparableHeadsError(
                     field=f"kv_caches[{layer.name!r}]",
-                    value=tuple(layer.tensor.shape),
-                    remedy=f"expected {self.num_blocks} blocks, then {parts} heads or a multiple; set share_tp to off",
+                    value=shape,
+                    remedy=f"expected {self.num_blocks} blocks, {parts} heads or a multiple, tokens, and dense content",
                 )
         self.parts = parts
         self._word = next(word for word in WORDS if all(_fits(layer.tensor, word) for layer in layers))
@@ -87,7 +92,7 @@ class HeadsByLayer(CacheLayout):
     objects are those of `CacheLayout`, so that engines of one size move as few segments as if they shared with no other.
 
     Raises:
-        UnsupportedError: a layer's cache does not keep the heads of a block one after the other.
+        InseparableHeadsError: a layer's cache does not keep the heads of a block one after the other.
     """
 
     def __init__(self, layers: Sequence[LayerLayout], parts: int) -> None:
@@ -134,10 +139,10 @@ def _planes(layer: LayerLayout, parts: int) -> list[tuple[int, int, int]]:
     kernel_blocks, rest = divmod(tensor.shape[0], layer.num_blocks)
     size = tensor[0].numel() * item
     if rest or not tensor[0].is_contiguous() or size % parts:
-        raise UnsupportedError(
+        raise InseparableHeadsError(
             field=f"kv_caches[{layer.name!r}]",
             value=(tuple(tensor.shape), tuple(tensor.stride())),
-            remedy=f"expected blocks of {parts} heads, one after the other; set share_tp to off",
+            remedy=f"expected blocks of {parts} heads, one after the other",
         )
     step = tensor.stride(0) * item
     return [(layer.base + k * step, kernel_blocks * step, size // parts) for k in range(kernel_blocks)]

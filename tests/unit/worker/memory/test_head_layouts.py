@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from kvledger.keys import Heads
-from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
+from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst, InseparableHeadsError
 from kvledger.worker.memory.layout import layer_layout
 
 BLOCKS, HEADS, TOKENS, CONTENT = 6, 4, 8, 16
@@ -84,3 +84,20 @@ def test_the_heads_of_an_object_by_layer_are_collected_for_its_checksum(tokens_o
     out = torch.empty((1, layout.object_bytes), dtype=torch.uint8)
     layout.gather([4], out)
     assert layout.heads_of(out[0].numpy()).tolist() == expected_object(caches, 4).view(HEADS, -1).tolist()
+
+
+@pytest.mark.parametrize(
+    ("kind", "odd"),
+    [
+        (HeadsFirst, torch.zeros(BLOCKS, HEADS // 2, TOKENS, 2 * CONTENT)),
+        (HeadsFirst, torch.zeros(BLOCKS, HEADS * TOKENS * CONTENT)),
+        (HeadsFirst, torch.zeros(BLOCKS, HEADS, CONTENT, TOKENS).transpose(2, 3)),
+        (HeadsByLayer, torch.zeros(BLOCKS, TOKENS, HEADS, CONTENT).transpose(1, 2)),
+    ],
+    ids=["fewer heads", "no heads", "tokens innermost", "tokens outside heads"],
+)
+def test_heads_that_cannot_be_found_are_an_obstacle_only_to_sharing(kind, odd):
+    with pytest.raises(InseparableHeadsError, match="odd"):
+        kind(
+            [layer_layout(name, tensor, BLOCKS) for name, tensor in (heads_outermost(1) | {"odd": odd}).items()], HEADS
+        )
