@@ -20,6 +20,8 @@ MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
 """The first release that works, and the first that was never tried."""
 CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
 """The first release that can seal, and the first that lets other threads run meanwhile."""
+_UNRELEASED = re.compile(r"^[\d.]+(a|b|rc|dev)|\.dev\d|\+g[0-9a-f]{7}")
+"""A candidate, a nightly build or a commit. A nightly build has the last release's minor number, and the next one's code."""
 
 
 def check_vllm(version: str, *, warns: bool = True) -> str:
@@ -35,6 +37,8 @@ def check_vllm(version: str, *, warns: bool = True) -> str:
         raise unusable_vllm(version, "it is too old")
     elif number >= VLLM[1]:
         doubt = f"vLLM {version} is newer than any release that kvledger was tested with ({first} and later, below {beyond})"
+    elif _UNRELEASED.search(version):
+        doubt = f"vLLM {version} is a build between releases; kvledger was tested with releases ({first} and later, below {beyond})"
     if doubt and warns:
         _say_once(doubt)
     return doubt

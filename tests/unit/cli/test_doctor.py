@@ -39,7 +39,9 @@ def remarks_in(findings):
     return [finding.text for finding in findings if finding.well and finding.text.startswith("but ")]
 
 
-@pytest.mark.parametrize(("version", "remarks"), [("0.36.0", 0), ("0.99.0", 1), ("0.1.dev1+g0a1b2c3", 1)])
+@pytest.mark.parametrize(
+    ("version", "remarks"), [("0.36.0", 0), ("0.99.0", 1), ("0.1.dev1+g0a1b2c3", 1), ("0.35.1rc1.dev5", 1)]
+)
 def test_an_untested_vllm_gets_a_remark(monkeypatch, version, remarks):
     monkeypatch.setattr(doctor, "vllm_version", lambda: version)
     assert [version in remark for remark in remarks_in(doctor.versions())] == [True] * remarks
