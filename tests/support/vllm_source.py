@@ -10,6 +10,14 @@ from pathlib import Path
 VLLM = Path(importlib.util.find_spec("vllm").origin).parent
 _DICTIONARIES = ("kv_transfer_params", "ec_transfer_params", "extra_args")
 _IN_RANKS = ("model_executor/", "models/", "lora/", "platforms/", "v1/attention/", "v1/spec_decode/", "v1/worker/")
+_OF_MODELS = (
+    "model_executor/",
+    "models/",
+    "lora/",
+    "multimodal/",
+    "v1/attention/",
+    "third_party/flash_linear_attention/",
+)
 _BEFORE_THE_RANKS = "model_executor/models/config.py"
 """vLLM runs this file while it builds the configuration that all processes get."""
 
@@ -103,3 +111,11 @@ def written_in_ranks(root: Path) -> set[str]:
     assignment = re.compile(rf"\b(?:(?:draft_)?(?:{sections})_config|spec)\.(\w+) = ")
     texts = (text for file, text in _sources(root).items() if file.startswith(_IN_RANKS) and file != _BEFORE_THE_RANKS)
     return {field for text in texts for field in assignment.findall(text)}
+
+
+def variables(root: Path) -> set[str]:
+    """The names that begin with VLLM_ anywhere, and the other environment variables that the code of models reads."""
+    found = {name for text in _sources(root).values() for name in re.findall(r"""["'](VLLM_[A-Z0-9_]+)["']""", text)}
+    read = re.compile(r"""(?:environ\.get\(|environ\[|getenv\()\s*["'](\w+)["'](?!\] = )""")
+    texts = (text for file, text in _sources(root).items() if file.startswith(_OF_MODELS))
+    return found | {name for text in texts for name in read.findall(text)}

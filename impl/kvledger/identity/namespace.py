@@ -19,6 +19,7 @@ from kvledger.cache.groups import GroupPlan
 from kvledger.cache.kernel_blocks import kernel_block_facts, ordered_groups
 from kvledger.cache.layout_choice import renamed_layouts
 from kvledger.identity import hash_seed
+from kvledger.identity.choices import chosen_facts
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from kvledger.identity.model import model_facts
 from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
@@ -156,11 +157,10 @@ def _text_of(section: Any) -> str:
 
 
 def _others(vllm_config: "VllmConfig") -> dict[str, str]:
-    """Parts of vLLM that change a forward pass where they are on, and what platform plugins are told."""
+    """Parts of vLLM that change a forward pass where they are on, what platform plugins are told, and the user's choices."""
     names = ("engram_config", "diffusion_config", "additional_config")
-    facts = {name: _text_of(value) for name in names if (value := getattr(vllm_config, name))} | newer_facts(
-        vllm_config
-    )
+    facts = {name: _text_of(value) for name in names if (value := getattr(vllm_config, name))}
+    facts |= newer_facts(vllm_config) | chosen_facts(vllm_config)
     return facts | ({"weights_of_peers": vllm_config.instance_id} if _has_weights_of_peers() else {})
 
 

@@ -1,15 +1,24 @@
-"""Fails when the installed vLLM has an input that may change the KV, and that `vllm_inputs.toml` does not classify."""
+"""Fails when the installed vLLM has an input that may change the KV, and that nobody has classified.
 
+`vllm_inputs.toml` classifies what requests and calls bring. The package itself has the tables of variables and fields.
+"""
+
+import dataclasses
+import importlib
+import os
+import pkgutil
 import re
 import tomllib
 from pathlib import Path
 from typing import get_args
 
 import pytest
+import vllm.config
+from vllm import envs
 from vllm.config.cache import CacheDType
 
 from kvledger.cache import layout_choice
-from kvledger.identity import formats, model, namespace
+from kvledger.identity import formats, model, namespace, vllm_fields, vllm_variables
 from kvledger.identity.rank_calls import HARMLESS_CALLS, WEIGHT_CALLS
 from kvledger.vllm_glue.compat import _NEWER_FACTS, KINDS
 from tests.support import vllm_source as source
@@ -56,6 +65,35 @@ def test_every_input_is_classified_once(kind):
     assert len(found) > len(classified) / 2, "the search no longer understands vLLM's source"
 
 
+def test_every_variable_is_classified_once():
+    classified = " ".join(vllm_variables.NAMES.values()).split()
+    found = source.variables(source.VLLM) | set(envs.environment_variables)
+    assert sorted(found - set(classified)) == [], "classify these in identity/vllm_variables.py"
+    assert len(classified) == len(set(classified))
+
+
+def test_the_defaults_of_the_variables_are_those_of_vllm(monkeypatch):
+    """Otherwise an engine without variables would get a fact, and lose its keys."""
+    monkeypatch.setattr(os, "environ", {})
+    ours = {name: value for name, value in vllm_variables.DEFAULTS.items() if name in envs.environment_variables}
+    assert ours == {name: envs.environment_variables[name]() for name in ours}
+
+
+def test_every_field_of_the_configuration_is_classified_once():
+    modules = [importlib.import_module(one.name) for one in pkgutil.walk_packages(vllm.config.__path__, "vllm.config.")]
+    kinds = [kind for module in modules for kind in vars(module).values() if dataclasses.is_dataclass(kind)]
+    found = {
+        (kind.__name__, field.name)
+        for kind in kinds
+        if isinstance(kind, type) and kind.__module__.startswith("vllm.config.")
+        for field in dataclasses.fields(kind)
+    }
+    assert sorted(found - set(vllm_fields.FIELDS)) == [], "classify these in identity/vllm_fields.py"
+    classified = [name for _, kinds in vllm_fields.NAMES for names in kinds.values() for name in names.split()]
+    assert len(classified) == len(vllm_fields.FIELDS)
+    assert len(found) > len(classified) / 2, "the search no longer understands vLLM's source"
+
+
 def test_the_stored_classes_are_those_that_kvledger_accepts():
     assert set(CLASSES["caches"]["stored"].split()) == {name for kind in KINDS for name in kind.split(" of ")}
 
@@ -77,7 +115,9 @@ def test_the_search_finds_new_inputs_in_the_ways_that_vllm_writes_them(tmp_path)
         '    cache_config.prefix_caching_hash_algo = given.get("first"), request.params.extra_args["second"], KEY in given\n'
         "class Derived(\n    Mixin[int, str], specs.KVCacheSpec\n):\n    class Params(KVCacheSpec.Params): ...\n"
         "class Further(Derived): ...\n"
+        'NAME, FAST, SAFE = "VLLM_NEW", os.getenv("FAST"), os.environ.get(\n    "SAFE")\n'
     )
+    assert source.variables(tmp_path) == {"VLLM_NEW", "FAST", "SAFE"}
     assert source.keys(tmp_path) == {"first", "second", "third"}
     assert rewritten_facts(tmp_path) == {"prefix_caching_hash_algo"}
     assert source.subclasses(tmp_path, "KVCacheSpec") == {"KVCacheSpec", "Derived", "Further"}
