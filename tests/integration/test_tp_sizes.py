@@ -5,9 +5,9 @@ import dataclasses
 import pytest
 import torch
 
-from kvledger.errors import ConfigError
 from kvledger.keys import Form, Heads
 from kvledger.protocol import Kind, Result
+from kvledger.worker.memory.head_layouts import InseparableHeadsError
 from tests.support.ranks import BLOCKS, LAYERS, Rank, job, make_caches
 
 HEADS, TOKENS, CONTENT = 8, 16, 12
@@ -83,7 +83,7 @@ def test_one_job_may_read_blocks_of_several_sizes_in_its_own_epoch(make_engine, 
 
 
 def test_direct_transfers_refuse_a_cache_that_keeps_the_heads_of_a_token_side_by_side(make_engine):
-    with pytest.raises(ConfigError, match="share_tp"):
+    with pytest.raises(InseparableHeadsError, match="one after the other"):
         make_engine(2, turn=True, mode="direct")
 
 
