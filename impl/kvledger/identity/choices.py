@@ -162,7 +162,7 @@ def _length_for_media(length: int, vllm_config: "VllmConfig") -> int | None:
 
 
 def _media_options(options: dict[str, dict[str, Any]], vllm_config: "VllmConfig") -> dict[str, Any]:
-    """The server puts them into an item's hash, but `LLM.chat` does not."""
+    """They are not always in the hash of an item. For example, `LLM.chat` of vLLM 0.32 only applies them."""
     architecture = vllm_config.model_config.architecture
     own = [
         ("video", "video_backend", name)
