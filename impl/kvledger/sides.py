@@ -23,7 +23,7 @@ from kvledger.assembly import Parts
 from kvledger.cache.floats import plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
-from kvledger.cache.shared_heads import share_heads
+from kvledger.cache.shared_heads import give_up_sharing, share_heads
 from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.disk.place import folder_path
 from kvledger.errors import UnsupportedError
@@ -56,6 +56,7 @@ from kvledger.vllm_glue.engine import Engine, Facts
 from kvledger.vllm_glue.idle_reports import IdleReports
 from kvledger.without_store import WithoutStore, check_not_required
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
+from kvledger.worker.memory.head_layouts import InseparableHeadsError
 from kvledger.worker.selftest import batch_bytes, check_round_trip
 from kvledger.worker.side import RankSide
 
@@ -184,11 +185,13 @@ class Sides:
         self._attach(given)
         check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
         if not self._moves_nothing:
-            plan = self._plan if self.settings.store_copies_once else self._plan.with_replicas(1)
-            self._plan, self._heads = share_heads(plan, vllm_config, self._kv_cache_config, self.settings)
+            self._unshared = self._plan if self.settings.store_copies_once else self._plan.with_replicas(1)
+            self._plan, self._heads = share_heads(self._unshared, vllm_config, self._kv_cache_config, self.settings)
+            if self._heads is not None and any(heads != self._heads for (heads,) in self._ask_ranks("report_heads")):
+                self._stop_sharing("some ranks have layers whose heads they cannot share")
         self.keys = self._build_keys()
         if self._is_scheduler:
-            self.check_ranks(self._ask_ranks("adopt", self._facts))
+            self.check_ranks(self._ask_ranks("adopt", self._facts, self._heads))
             self._size_store(given)
             self._build_scheduler()
         else:
@@ -235,20 +238,38 @@ class Sides:
         """In a rank: its `engine_facts`."""
         return self._facts
 
-    def adopt(self, facts: dict[str, Any]) -> RankHandshake:
-        """In a rank: use the facts of the whole engine. If they differ, rebuild the side, whose threads have the old keys."""
-        if self.rank is not None and self._facts and facts and fingerprint(facts) != fingerprint(self._facts):
+    def report_heads(self) -> tuple[Heads | None]:
+        """In a rank: how it shares with other tensor parallel sizes. A bare None would count as no answer."""
+        return (self._heads,)
+
+    def adopt(self, facts: dict[str, Any], heads: Heads | None) -> RankHandshake:
+        """In a rank: use the facts of the whole engine, and share heads only if the whole engine does."""
+        if self.rank is not None and self._facts and facts:
+            is_outdated = fingerprint(facts) != fingerprint(self._facts)
             self._facts = facts
-            self.rank.close()
-            self.rank = None
-            gc.collect()  # the closed side's staging memory is in reference cycles
-            with self._lines.once():
-                self.keys = self._build_keys()
-                self.rank = self._make_rank()
-            if self._kv_caches is not None:
-                with torch.inference_mode():  # vLLM may have allocated the cache in this mode
-                    self.register(self.rank, self._kv_caches)
+            if heads is None and self._heads is not None:
+                self._stop_sharing("another rank, or the scheduler, cannot share")
+                is_outdated = True
+            if is_outdated:
+                self._rebuild_rank()
         return self.handshake()
+
+    def _stop_sharing(self, obstacle: str) -> None:
+        give_up_sharing(self.settings, obstacle)
+        self._plan, self._heads = self._unshared, None
+
+    def _rebuild_rank(self) -> None:
+        """Replace the rank's side, whose threads have the old keys."""
+        if self.rank is not None:
+            self.rank.close()
+        self.rank = None
+        gc.collect()  # the closed side's staging memory is in reference cycles
+        with self._lines.once():
+            self.keys = self._build_keys()
+            self.rank = self._make_rank()
+        if self._kv_caches is not None:
+            with torch.inference_mode():  # vLLM may have allocated the cache in this mode
+                self.register(self.rank, self._kv_caches)
 
     def after_start(self) -> tuple[int, frozenset[state.Problem], Result] | None:
         """In a rank: its number, its problems, and the result of its self-test."""
@@ -397,8 +418,14 @@ class Sides:
                 ordered = ordered_groups(self._kv_cache_config, self.keys.heads, self.settings)
                 check_kernel_blocks(ordered, kv_caches, self._plan.num_blocks)
             floats = plain_floats(self._vllm_config, self._kv_cache_config) if self._plan.groups else {}
+            try:
+                with self._lines.once():
+                    register_caches(side, kv_caches, self._vllm_config, self._plan, floats)
+            except InseparableHeadsError as error:
+                self._stop_sharing(f"{error.field} has the form {error.value}: {error.remedy}")
+                self._rebuild_rank()
+                return
             with self._lines.once():
-                register_caches(side, kv_caches, self._vllm_config, self._plan, floats)
                 # Only vLLM 0.35 has `on_kv_cache_ready`. An extensible cache has its final memory here already (contract R-18).
                 if self._parts.self_tests and side.threads is not None and side.reaches_store():
                     check_round_trip(side.threads, self._self_test_bytes, self.settings.protocol, note=self._note_test)
