@@ -80,7 +80,7 @@ def called(name: str) -> str:
 def check(access: Access, own: "Stream | None" = None) -> None:
     """Note a race between this access and work that is queued on another stream."""
     with LOCK:
-        queued = (earlier for stream in STREAMS if stream is not own for earlier, _ in stream.queue)
+        queued = (earlier for stream in STREAMS if stream is not own for earlier in stream.unordered_with(own))
         if rival := next(filter(access.conflicts, queued), None):
             RACES.append(f"{access.name} is not ordered after {rival.name}")
 
@@ -91,6 +91,7 @@ class Stream:
         self.device = torch.device("cuda", torch.cuda.current_device() if index is None else index)
         self.queue: deque[tuple[Access, Callable[[], object]]] = deque()
         self.launched = 0
+        self._awaited: dict[Stream, int] = {}
         with LOCK:
             self.cuda_stream = len(STREAMS)
             STREAMS.append(self)
@@ -100,6 +101,17 @@ class Stream:
             check(access, self)
             self.queue.append((access, run))
             self.launched += 1
+
+    def wait_stream(self, other: "Stream") -> None:
+        if other is not self:
+            self._awaited[other] = launched = other.launched
+            self.launch(Access("wait_stream"), lambda: other.run_until(launched))
+
+    def unordered_with(self, other: "Stream | None") -> list[Access]:
+        """The queued work that the other stream does not wait for."""
+        awaited = 0 if other is None else other._awaited.get(self, 0)
+        first = self.launched - len(self.queue)
+        return [access for number, (access, _) in enumerate(self.queue, first) if number >= awaited]
 
     def run_until(self, launched: int) -> None:
         with LOCK, torch.inference_mode():  # a kernel does not know PyTorch's modes
