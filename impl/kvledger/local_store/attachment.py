@@ -11,6 +11,7 @@ Invariants: the daemon that has the socket's name is the only one; every wait ha
 Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
 
 In the folder: `daemon.log` (of the last start; it stays) and the store's settings (`restart.py`), open to this user only.
+The folder may also have files of the user (`own_files.py`).
 """
 
 import contextlib

@@ -7,19 +7,17 @@ import contextlib
 import hashlib
 import logging
 import os
-import stat
-import tempfile
 from pathlib import Path
 
 from kvledger.local_store.daemon_socket import make_private, named_directory, why_not_private
+from kvledger.local_store.own_files import write_whole
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
 
 _DEFAULT_DIRECTORY = "/var/tmp/kvledger-{}"
 """A reboot empties /tmp. HOME would not do, because a service and a login of one user have different homes."""
-_KEPT_BY_CLEANERS = stat.S_ISVTX | 0o600
-"""systemd deletes old files in /var/tmp, unless they have the sticky bit."""
+_DIGITS = 16
 
 
 def notes_directory(settings: Settings) -> Path:
@@ -28,15 +26,15 @@ def notes_directory(settings: Settings) -> Path:
 
 
 def note_of(directory: Path, folder: str) -> Path:
-    return directory / f"folder-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:16]}"
+    return directory / f"folder-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:_DIGITS]}"
 
 
 def note(directory: Path, folder: str) -> None:
     """Does not touch the folder itself, whose disk may hang. A failure costs a warning."""
     try:
         make_private(directory)
-        if not note_of(directory, folder).exists():
-            write_lasting(note_of(directory, folder), os.fsencode(folder))
+        if not os.path.lexists(note_of(directory, folder)):
+            write_whole(note_of(directory, folder), os.fsencode(folder), lasting=True)
     except OSError as error:
         logger.warning(
             "kvledger: the disk tier in %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
@@ -47,22 +45,12 @@ def note(directory: Path, folder: str) -> None:
         )
 
 
-def write_lasting(path: Path, content: bytes) -> None:
-    """The private file appears whole or not at all, also if several ranks write it at once."""
-    descriptor, unfinished = tempfile.mkstemp(dir=path.parent, suffix=".new")
-    with open(descriptor, "wb", buffering=0) as file:
-        file.write(content)
-        os.fchmod(descriptor, _KEPT_BY_CLEANERS)
-        os.fsync(descriptor)
-    os.replace(unfinished, path)
-
-
 def noted(directory: Path) -> list[str]:
     """Notes that another user could have written do not count, because `clear` deletes files in these folders."""
     if why_not_private(directory):
         return []
     folders = []
-    for path in directory.glob("folder-*"):
+    for path in directory.glob("folder-" + "[0-9a-f]" * _DIGITS):
         with contextlib.suppress(FileNotFoundError):
             folders.append(os.fsdecode(path.read_bytes()))
     return sorted(filter(os.path.isabs, folders))

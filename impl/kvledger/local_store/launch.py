@@ -20,6 +20,7 @@ from kvledger.local_store.daemon_socket import (
 )
 from kvledger.local_store.disk import buffer_bytes, disk_root
 from kvledger.local_store.owners import NO_GPUS, UNCACHED_COPIES, check_owners
+from kvledger.local_store.process import log_file
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment, memory_available, readable
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.runtime.clock import await_bytes
@@ -187,9 +188,9 @@ def start_error(directory: Path, report: socket.socket) -> StoreError:
     # Only the names: some of these variables hold passwords.
     if variables := sorted(name for name in os.environ if name.startswith(("MC_", "MOONCAKE_"))):
         reason += f"; these variables of Mooncake are set, and may be the cause: {', '.join(variables)}"
-    path = directory / "daemon.log"
+    path = log_file(directory)
     try:
-        lines = path.read_text("utf-8", "replace").splitlines()[-_LOG_TAIL_LINES:]
+        lines = path.read_text("utf-8", "replace").splitlines()[1:][-_LOG_TAIL_LINES:]
     except OSError:
         lines = []
     shown = "".join(f"\n  {line:.300}" for line in lines)

@@ -5,16 +5,18 @@ import faulthandler
 import logging
 import os
 import resource
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 from kvledger.local_store.daemon_socket import make_private
+from kvledger.local_store.own_files import own_file, write_whole
 from kvledger.runtime import syscalls
 
 logger = logging.getLogger(__name__)
 
 LONGEST_LOG = 4 << 20
+LOG_TITLE = b"The log of kvledger's local store\n"
+"""The first line, which tells the log from a file of the user."""
 
 
 def end_first_without_memory() -> None:
@@ -54,22 +56,27 @@ def bounded(seconds: float) -> Iterator[None]:
         faulthandler.cancel_dump_traceback_later()
 
 
+def log_file(directory: Path, name: str = "daemon.log") -> Path:
+    """Where the log is, or where the next one will be."""
+    return own_file(directory, name, lambda content: content.startswith(LOG_TITLE))
+
+
 def open_log(directory: Path) -> tuple[int, str]:
-    """A new daemon.log, and its path. Without a folder for it there is no log: the store matters more."""
-    path = directory / "daemon.log"
+    """A new log, and its path. Without a folder for it there is no log: the store matters more."""
     try:
         make_private(directory)
-        path.unlink(missing_ok=True)  # a daemon in another network namespace may still write to the old one
-        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o600), str(path)
+        path = log_file(directory)
+        write_whole(path, LOG_TITLE)  # a new file: a daemon in another network namespace may still write to the old one
+        return os.open(path, os.O_WRONLY | os.O_APPEND), str(path)
     except OSError as error:
         logger.warning("no log in %s: %s", directory, error)
         return os.open(os.devnull, os.O_WRONLY), ""
 
 
 def bound_log(path: str) -> None:
-    """Move a long log to `path`.1. The master writes to the same open file, so the file is copied and emptied."""
+    """Move a long log to daemon.log.1. The master writes to the same open file, so the file is copied and emptied."""
     if path and os.fstat(2).st_size > LONGEST_LOG:
         with contextlib.suppress(OSError):
-            shutil.copyfile(path, f"{path}.1")
+            write_whole(log_file(Path(path).parent, "daemon.log.1"), Path(path).read_bytes())
         with contextlib.suppress(OSError):
-            os.ftruncate(2, 0)
+            os.ftruncate(2, len(LOG_TITLE))

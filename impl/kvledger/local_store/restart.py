@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.local_store.daemon_socket import why_not_private
+from kvledger.local_store.own_files import own_file, write_whole
 
 logger = logging.getLogger(__name__)
 
@@ -38,32 +39,38 @@ def remember(directory: Path, settings: StoreSettings) -> None:
     if why_not_private(directory):
         return
     record = {"network": _network(), "settings": dataclasses.asdict(settings)}
-    temporary = directory / f"{FILE_NAME}.new"
     try:
-        temporary.write_text(json.dumps(record), encoding="utf-8")
-        temporary.replace(directory / FILE_NAME)
+        write_whole(_path(directory), json.dumps(record).encode())
     except OSError as error:
-        logger.warning("the store will lose its settings in a crash, because %s: %s", temporary, error.strerror)
+        logger.warning("the store will lose its settings in a crash, because %s: %s", directory, error.strerror)
 
 
 def recall(directory: Path) -> StoreSettings | None:
     """The settings of a store that has not ended in order. None if there are none, or if the file is damaged."""
     try:
-        if why_not_private(directory):
-            return None
-        record = json.loads((directory / FILE_NAME).read_bytes())
-        if record["network"] != _network():
-            return None
-        return StoreSettings(**record["settings"])
-    except (OSError, ValueError, TypeError, KeyError):
+        record = None if why_not_private(directory) else _parse(_path(directory).read_bytes())
+    except OSError:
         return None
+    return record[1] if record is not None and record[0] == _network() else None
 
 
 def forget(directory: Path) -> None:
     """The next store uses the settings of whoever starts it."""
     if recall(directory) is not None:
         with contextlib.suppress(OSError):
-            (directory / FILE_NAME).unlink()
+            _path(directory).unlink()
+
+
+def _path(directory: Path) -> Path:
+    return own_file(directory, FILE_NAME, lambda content: _parse(content) is not None)
+
+
+def _parse(content: bytes) -> tuple[str, StoreSettings] | None:
+    try:
+        record = json.loads(content)
+        return record["network"], StoreSettings(**record["settings"])
+    except (ValueError, TypeError, KeyError, RecursionError):
+        return None
 
 
 def _network() -> str:

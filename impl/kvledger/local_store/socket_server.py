@@ -241,7 +241,8 @@ def take_name(name: str) -> socket.socket | None:
             Path(name).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with short(name) as address, socket.socket(socket.AF_UNIX) as guest:
             guest.setblocking(False)
-            if is_file and guest.connect_ex(address) == errno.ECONNREFUSED:  # its store has ended
+            is_socket = is_file and Path(address).is_socket()  # any other file refuses a connection, too
+            if is_socket and guest.connect_ex(address) == errno.ECONNREFUSED:  # its store has ended
                 os.unlink(address)
             listener.bind(address)
     except OSError as error:

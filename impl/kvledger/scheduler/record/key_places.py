@@ -13,7 +13,8 @@ from pathlib import Path
 
 from kvledger.keys import record_seed_key
 from kvledger.local_store.daemon_socket import make_private
-from kvledger.local_store.known_folders import notes_directory, write_lasting
+from kvledger.local_store.known_folders import notes_directory
+from kvledger.local_store.own_files import own_file, write_whole
 from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.runtime.times import LEASE_S
@@ -145,7 +146,9 @@ class InFile(Place):
         if directory.resolve().is_relative_to(self._record_dir.resolve()):
             raise OSError(0, "it would lie within record_dir")
         make_private(directory)
-        return directory / FILE_NAME
+        return own_file(
+            directory, FILE_NAME, lambda content: _is_seed(content[:SEED_DIGITS].decode("ascii", "replace"))
+        )
 
     def _read(self) -> str:
         try:
@@ -159,4 +162,4 @@ class InFile(Place):
 
     def keep(self, seed: str) -> None:
         if self._read() != seed:
-            write_lasting(self._path(), seed.encode())
+            write_whole(self._path(), seed.encode(), lasting=True)
