@@ -1,8 +1,10 @@
 """An engine computes NaN. The real store gets neither that block nor the blocks on top of it, and the prompt heals.
 
-The suite's forward never spreads a NaN, so only kvledger's own rules keep the later blocks out of the store.
+The suite's forward never spreads a NaN, so only kvledger's own rules keep the later blocks out of the store. A NaN is either
+only in the cache, where a save finds it, or only in a step's output, as with a packed cache.
 """
 
+import itertools
 import threading
 from collections import Counter
 from unittest import mock
@@ -60,6 +62,19 @@ def write_nan(engine, name, token, layer=1):
     for rank in engine.ranks:
         for place in [place for place in rank.cells if place[0] == layer][-1:]:
             rank.cells[place][block, slot] = NAN
+
+
+def show_nan(engine, name, after_steps=0):
+    """One output of the request's steps names it, as the search in a real model runner does."""
+    update, steps = engine.scheduler.update_from_output, itertools.count()
+
+    def add_and_update(schedule, output):
+        if name in schedule.num_scheduled_tokens:
+            output.num_nans_in_logits = dict.fromkeys(schedule.num_scheduled_tokens, 0)
+            output.num_nans_in_logits[name] = int(next(steps) == after_steps)
+        return update(schedule, output)
+
+    engine.scheduler.update_from_output = add_and_update
 
 
 def stored(engine, hashes):
@@ -186,3 +201,87 @@ def test_nan_in_a_drafts_layer_refuses_nothing(engines):
     engine.run_to_idle()
     assert not faults(engine)
     assert len(engine.stored_keys()) == 5
+
+
+OUTPUT_KINDS = {
+    "plain": {},
+    "direct": {"transfer_mode": "direct"},
+    "pipeline": {"ranks": 2, "stages": 2, "depth": 2},
+    "state": {"windows": (STATE, None)},
+    "chunks": {"max_num_batched_tokens": 8, "depth": 2},
+    "no prefix cache": {"prefix_caching": False},
+}
+
+
+@pytest.mark.parametrize("kind", OUTPUT_KINDS.values(), ids=OUTPUT_KINDS)
+def test_nan_in_the_output_keeps_only_its_request_out_of_the_store(engines, kind):
+    engine = engines(**kind)
+    show_nan(engine, "faulty")
+    faulty, _ = engine.add("faulty", PROMPT), engine.add("other", OTHER)
+    engine.run_to_idle()
+    engine.assert_idle()
+    assert not stored(engine, faulty.block_hashes), "wrong KV"
+    assert faults(engine)["NaN in KV"] == 1
+    assert engines(**kind).serve("other again", OTHER) == 20
+    engine.serve("healthy", PROMPT)
+    assert engines(**kind).serve("later", PROMPT) == 20
+
+
+def test_nan_in_an_answer_keeps_it_out_of_the_next_turn(engines):
+    engine = engines()
+    show_nan(engine, "faulty", after_steps=2)
+    request = engine.add("faulty", PROMPT[:4], 8)
+    engine.run_to_idle()
+    assert cached(engine) == 0, "wrong KV"
+    assert not stored(engine, request.block_hashes[1:])
+
+
+def test_write_back_saves_nothing_of_a_request_with_nan(engines):
+    engine = engines(write_policy="write_back", num_blocks=65)
+    show_nan(engine, "faulty", after_steps=1)
+    faulty, other = engine.add("faulty", PROMPT), engine.add("other", OTHER)
+    for number in range(15):
+        engine.serve(f"filler {number}", [number, *PROMPT], max_tokens=1)
+    assert not stored(engine, faulty.block_hashes), "wrong KV"
+    assert stored(engine, other.block_hashes) == set(other.block_hashes[:5])
+
+
+def test_nan_of_a_request_that_ends_before_its_output_is_not_saved(engines):
+    engine = engines(depth=2)
+    show_nan(engine, "faulty")
+    engine.add("faulty", PROMPT)
+    engine.step()
+    engine.abort("faulty")
+    engine.connector.scheduler_side.confirmed._writers.clear()  # the test's engine keeps the request, and vLLM would not
+    engine.run_to_idle()
+    assert (engine.stored_keys(), cached(engine)) == ([], 0), "wrong KV"
+
+
+def test_a_save_that_has_begun_is_removed_if_the_next_step_reads_nan(engines, copies):
+    engine = engines()
+    show_nan(engine, "faulty", after_steps=1)
+    request = engine.add("faulty", PROMPT)
+    engine.run(request.is_finished)
+    threads = engine.ranks[0].connector.rank_side.threads
+    with mock.patch.object(threads, "discard", wraps=threads.discard) as discard:
+        copies.set()
+        engine.run_to_idle()
+    assert discard.called, "wrong KV"
+    engine.run(lambda: not engine.stored_keys())
+    assert "pinned block changed" not in faults(engine)
+
+
+@pytest.mark.parametrize("where", ["cache", "output"])
+def test_blocks_with_nan_are_reused_last_as_in_plain_vllm(engines, where):
+    """Some kernels read the unused slots of a block."""
+    engine = engines()
+    if where == "output":
+        show_nan(engine, "faulty")
+    first_step(engine, "faulty", PROMPT)
+    whole_blocks = engine.tables_by_group()["faulty"][0][:5]
+    if where == "cache":
+        write_nan(engine, "faulty", 1)
+    engine.run_to_idle()
+    queue = [block.block_id for block in engine.pool.free_block_queue.get_all_free_blocks()]
+    assert set(whole_blocks) <= set(queue[-7:]), "wrong KV"
+    engine.assert_idle()

@@ -17,6 +17,12 @@ logger = logging.getLogger("kvledger.observe.faults")  # logging configurations 
 INTERVAL_S = 30.0
 ERROR_LENGTH = 300
 """Longest part of an exception's text in a line."""
+NAN_FOUND = "NaN in KV"
+"""Both sides count this fault, and an alert waits for it."""
+NAN_ADVICE = (
+    "a request's answer is probably wrong, and its KV is not saved. If this repeats, restart the engine, and check its GPU, "
+    "dtype and quantization (docs/guides/monitoring.md#kvledgernan)"
+)
 
 
 class Faults:

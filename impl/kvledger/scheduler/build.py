@@ -28,6 +28,7 @@ from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
 from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue.engine import Engine
+from kvledger.vllm_glue.nan_outputs import watch_outputs
 from kvledger.vllm_glue.writes import recompute_failed_loads
 
 if TYPE_CHECKING:
@@ -37,6 +38,11 @@ logger = logging.getLogger("kvledger.assembly")  # logging configurations know t
 
 PREFETCH_SHARE = 0.25
 UNKNOWN_STORE_BYTES = 4 << 30
+WATCH_LIMIT_S = 300.0
+UNKNOWN_RUNNER = (
+    "kvledger: this engine's model runner is unknown, so its output is not checked for NaN "
+    "(docs/reference/limits.md#the-nan-check)"
+)
 
 
 def make_scheduler_side(
@@ -78,6 +84,8 @@ def make_scheduler_side(
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
     may_save = settings.saves_as(config.kv_role)
     saves_prompts = may_save and not decoded_only
+    if may_save and plan.groups and engine.has_core and not all(engine.ask_ranks(watch_outputs, (), WATCH_LIMIT_S)):
+        logger.warning(UNKNOWN_RUNNER)
     lookups = None
     if settings.enable_lookup or saves_prompts:  # an engine that only saves needs rechecks
         own = without_transfers(settings)

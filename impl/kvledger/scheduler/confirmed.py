@@ -10,8 +10,9 @@ from weakref import WeakKeyDictionary
 from kvledger.protocol import Job
 from kvledger.protocol.grades import UNCONFIRMED, UNKNOWN_WEIGHTS
 from kvledger.protocol.marks import Cause, Mark, Marks, Verdicts, Writer
-from kvledger.runtime.faults import Faults
+from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND, Faults
 from kvledger.scheduler.blocks import Blocks
+from kvledger.vllm_glue.patches import reuse_last
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
@@ -91,6 +92,9 @@ class ConfirmedBlocks:
             self._faults.record(cause.value, _MEANINGS[cause], level=logging.INFO)
             return
         self._blocks.evict(block_ids)
+        if cause is Cause.ON_NAN:
+            # Some kernels multiply a block's unused slots by 0. The block's next owner would get NaN, and pass it on in turn.
+            reuse_last(self._blocks.pool, block_ids)
         meaning = f"{_MEANINGS[cause]}; these blocks are not saved, and are evicted from the local prefix cache"
         self._faults.record(cause.value, meaning, count=len(block_ids))
 
@@ -107,8 +111,10 @@ class ConfirmedBlocks:
         block_ids = self._blocks.of_request(request.request_id)
         hit = self.marks.as_hit(block_ids).difference(self._planned.get(request, ()))
         adapter_path = request.lora_request and request.lora_request.lora_path
-        writer = _RequestWriter(hit, self.marks.weights.newest, adapter_path, preemptions=request.num_preemptions)
+        grade = self.marks.weights.newest
+        writer = _RequestWriter(hit, grade, adapter_path, request.request_id, preemptions=request.num_preemptions)
         self.marks.admit(writer)
+        self._end_writer(request)
         self._writers[request] = writer
         self._loading.pop(request, None)
         self._admitted[request] = block_ids
@@ -139,7 +145,12 @@ class ConfirmedBlocks:
         """Whether the request has got blocks but no step. It then waits for the load of some connector."""
         return request in self._loading or request in self._admitted
 
+    def _end_writer(self, request: "Request") -> None:
+        if (writer := self._writers.get(request)) is not None:
+            self.marks.end(writer)
+
     def finished(self, request: "Request") -> None:
+        self._end_writer(request)
         self._loading.pop(request, None)
         self._admitted.pop(request, None)
 
@@ -160,6 +171,14 @@ class ConfirmedBlocks:
     def emitted(self, job: Job, request: "Request") -> None:
         """The job saves blocks of the request's newest admission."""
         self.marks.emitted(job, self._writers[request])
+
+    def computed_nan(self, request_ids: Collection[str]) -> list[int]:
+        """Refuse all KV that may build on these requests (`Marks.computed_nan`). Returns the open saves of such KV."""
+        if count := self.marks.computed_nan(request_ids, self._writers.values()):
+            self._blocks.stop_watching_all()  # pinned blocks may have lost their hashes
+            meaning = f"the model's output holds NaN, so {NAN_ADVICE}"
+            self._faults.record(NAN_FOUND, meaning, count=count, level=logging.ERROR)
+        return self.marks.saves_on_nan()
 
     def found_nan(self, job_id: int, position: int) -> list[int]:
         """Refuse all KV that may build on this block of a save (`Marks.found_nan`). That may evict pinned blocks."""

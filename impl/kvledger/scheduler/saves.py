@@ -4,7 +4,7 @@ This follows what vLLM plans to compute. Whether a job may really start is decid
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -358,6 +358,13 @@ class Saves:
                     f"a block of store job {one.job_id} lost its hash; the job's objects are removed; report this bug"
                 )
                 self.observer.faults.record("pinned block changed", meaning, level=logging.ERROR)
+
+    def computed_nan(self, request_ids: Collection[str]) -> None:
+        """A step's output shows NaN in these requests. Their saves of this step are refused, and so are all later ones.
+
+        The step may have read the NaN from the cache. So the objects of their saves that have begun are removed afterwards.
+        """
+        self._after_nan |= dict.fromkeys(self.confirmed.computed_nan(request_ids), 0)
 
     def found_nan(self, job_id: int, position: int) -> None:
         """A rank has found NaN in this block of a save. Note what may build on it, so that those objects are removed afterwards.

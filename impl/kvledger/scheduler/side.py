@@ -193,6 +193,7 @@ class SchedulerSide(OldSchedulerCalls):
         """The parts that are asked for work. `test_quiet_steps.py` fails if one is missing here."""
         events = Events(
             pool=self.confirmed if plan.groups else None,
+            computed_nan=self._saves.computed_nan,
             step_ended=lambda output: self.step_ended(output),  # noqa: PLW0108 - a subclass may wrap it later
             before_reset=self._before_reset,
             after_reset=self._after_reset,

@@ -5,7 +5,7 @@ start, and `tests/integration/test_engine_events.py` checks their meaning.
 """
 
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -33,6 +33,8 @@ class Events(NamedTuple):
 
     pool: PoolWatcher | None
     """Hears of each allocation and each new hash. None leaves these methods of vLLM alone."""
+    computed_nan: Callable[[Collection[str]], None]
+    """The next `step_ended` is for a step that has computed NaN for these request ids (`nan_outputs.py`)."""
     step_ended: Callable[["SchedulerOutput | None"], None]
     """The output of this schedule has arrived, and vLLM has not acted on it yet. None is the oldest schedule."""
     before_reset: Callable[[], None]
@@ -131,14 +133,41 @@ def on_touch(pool: "BlockPool", queues: list[FreeQueue]) -> None:
     pool.touch = tell_and_touch
 
 
+def reuse_last(pool: "BlockPool", block_ids: Iterable[int]) -> None:
+    """Send these blocks to the far end of the free queue when they become free. vLLM would reuse them first, without a hash.
+
+    The patch begins with the first call, which a healthy engine never makes.
+    """
+    if "kvledger_reused_last" not in vars(pool):
+        waiting = pool.kvledger_reused_last = set[int]()
+        free_blocks, queue, own_blocks = without_owner(pool, "free_blocks"), pool.free_block_queue, pool.blocks
+
+        def free_and_move(ordered_blocks: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
+            blocks = list(ordered_blocks)
+            result = free_blocks(blocks, *args, **kwargs)
+            for block in blocks if waiting else ():
+                if block.block_id in waiting and not block.ref_cnt and block is own_blocks[block.block_id]:
+                    waiting.remove(block.block_id)
+                    queue.remove(block)
+                    queue.append_n([block])
+            return result
+
+        pool.free_blocks = free_and_move
+    pool.kvledger_reused_last.update(block_id for block_id in block_ids if pool.blocks[block_id].ref_cnt)
+
+
 def on_step_output(scheduler: Any, listeners: list[Events]) -> None:
     """No hook tells which step has ended. `update_connector_output` also brings the reports of a failed step (contract G35)."""
     update = without_owner(scheduler, "update_from_output")
 
-    def tell_and_update(scheduler_output: "SchedulerOutput", *args: Any, **kwargs: Any) -> Any:
+    def tell_and_update(scheduler_output: "SchedulerOutput", model_runner_output: Any, *args: Any, **more: Any) -> Any:
+        counts = model_runner_output.num_nans_in_logits
+        with_nan = counts and {request_id for request_id, count in counts.items() if count}
         for events in listeners:
+            if with_nan:
+                events.computed_nan(with_nan)
             events.step_ended(scheduler_output)
-        return update(scheduler_output, *args, **kwargs)
+        return update(scheduler_output, model_runner_output, *args, **more)
 
     scheduler.update_from_output = tell_and_update
 

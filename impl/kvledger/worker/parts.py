@@ -212,5 +212,5 @@ class RankParts:
                 group,
                 self.settings.resolved_transfer_mode,
                 " that copy and check in one pass" if layout in objects.one_pass else "",
-                f"a NaN check on {nan_check.layer}" if nan_check else "no NaN check",
+                f"a scan for NaN in {nan_check.layer}" if nan_check else "no scan for NaN",
             )

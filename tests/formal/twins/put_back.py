@@ -206,6 +206,11 @@ def saved_nan():
     return mock.patch.object(NanCheck, "rows_with_nan", return_value=[])
 
 
+def unheard_nan():
+    """The scheduler side ignores NaN in a step's output."""
+    return mock.patch.object(Marks, "computed_nan", return_value=0)
+
+
 def unpinned_write_back():
     """vLLM can allocate the blocks of a write-back before the ranks have copied them."""
     pin, release = Blocks.pin, Blocks.release
@@ -290,6 +295,7 @@ TWINS = {
         no_look_before_step,
         read_in_sleep,
         saved_nan,
+        unheard_nan,
         unpinned_write_back,
         stale_note,
         never_written_back,

@@ -32,6 +32,8 @@ SAVED = [tokens(seed, count) for seed, count in enumerate((40, 110, 70, 60, 61, 
 """The first engine saves these prompts. The second is longer than a step, and three end just before a block does."""
 
 
+NAN_TOKEN = VOCABULARY - 1
+"""In the model "llama-with-nan", this token's embedding is NaN."""
 USUAL_SCENES = ("hit", "failed_load", "preemption")
 
 
@@ -64,6 +66,13 @@ CASES = {
     "MLA": Case("mla", 14, {"compilation_config": {"custom_ops": ["none"]}}),
 }
 WRITE_BACK = Case("llama", 24, scenes=("write_back",), settings={"write_policy": "write_back"})
+WITH_NAN = Case("llama-with-nan", MANY_BLOCKS, scenes=("nan",))
+
+
+def llama_with_nan():
+    model = families.llama()
+    model.model.embed_tokens.weight.data[NAN_TOKEN] = float("nan")
+    return model
 
 
 def hybrid(stages=1):
@@ -108,6 +117,7 @@ def mla():
 
 MODELS = {
     "llama": families.llama,
+    "llama-with-nan": llama_with_nan,
     "hybrid": hybrid,
     "hybrid-for-two-stages": lambda: hybrid(stages=2),
     "repeating-hybrid": repeating_hybrid,

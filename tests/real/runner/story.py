@@ -11,7 +11,7 @@ from vllm.engine.protocol import StreamingInput
 from vllm.sampling_params import RequestOutputKind
 
 from harness.async_engine import AsyncEngine
-from tests.real.runner.cases import LOGS, LOSES_AN_OBJECT, SAVED, WRITE_BACK, tokens
+from tests.real.runner.cases import LOGS, LOSES_AN_OBJECT, NAN_TOKEN, SAVED, WRITE_BACK, tokens
 from tests.real.runner.judge import of_kind, read_log
 from tests.support.processes import wait_until
 
@@ -104,6 +104,16 @@ class Story(AsyncEngine):
             await self._ask(f"other {number}", tokens(41 + number, 33), 2).end
         await wait_for_saves()
         self._ask("hit after a write-back", prompt, 8)
+
+    async def nan(self):
+        """Three prompts arrive together, and the second computes NaN. Then all return to an empty cache."""
+        prompts = {name: [token % NAN_TOKEN for token in tokens(name, 20)] for name in ("before", "faulty", "after")}
+        prompts["faulty"][5] = NAN_TOKEN
+        await asyncio.gather(*(self._ask(name, prompt, 1).end for name, prompt in prompts.items()))
+        await wait_for_saves()
+        assert await self.llm.reset_prefix_cache()
+        for name in ("before", "after", "faulty"):
+            await self._ask(f"hit {name}", prompts[name], 1).end
 
     async def failed_load(self):
         self._ask(LOSES_AN_OBJECT, SAVED[2], 2)

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from tests.real.runner import judge
-from tests.real.runner.cases import CASES, LOSES_AN_OBJECT, MANY_BLOCKS, WRITE_BACK
+from tests.real.runner.cases import CASES, LOSES_AN_OBJECT, MANY_BLOCKS, WITH_NAN, WRITE_BACK
 from tests.real.runner.emulated.install import TRITON_ATTENTION
 from tests.real.runner.hooks import real_orders, simulated_orders
 from tests.support.releases import since
@@ -89,6 +89,13 @@ def test_an_evicted_prompt_is_written_back_and_gives_the_same_answer(run_engine)
     assert hits(life.answers) == hits(expected) == {"hit after a write-back": 64}
     (load,) = [job for job in judge.of_kind(life.ranks[0], "job") if job["kind"] != "save"]
     assert len(load["blocks"]) == 4
+
+
+def test_the_output_of_a_step_keeps_only_the_request_with_nan_out_of_the_store(run_engine):
+    life = run_engine(WITH_NAN, WITH_NAN.scenes, WITH_NAN.few_blocks)
+    assert hits(life.answers) == {"hit before": 16, "hit after": 16, "hit faulty": 0}, "wrong KV"
+    assert life.figures["faults"]["NaN in KV"] == 2  # the scheduler's count, so no save had to find it
+    assert life.jobs["save"] == 2
 
 
 def test_tritons_own_attention_reads_what_was_loaded(run_engine):

@@ -606,18 +606,19 @@ def with_training(draw: st.DrawFn, setup: Setup, sizes: Sizes, plain: Story) -> 
     return [*story, retry, dataclasses.replace(retry, engine=draw(weighted({1: 3, 0: 1})))]
 
 
-def checks_nan(setup: Setup) -> bool:
-    """Whether the manual promises that no NaN is saved. A draft with a window has a cache group of its own."""
+def scans_cache(setup: Setup) -> bool:
+    """Whether the manual promises to find a NaN that is only in the cache. A draft with a window has a cache group of its own."""
     is_staged = setup.settings.get("transfer_mode") != "direct"
     return is_staged and not setup.deployment.has_packed_attention and setup.deployment.draft_model != "window"
 
 
 @st.composite
-def with_nan(draw: st.DrawFn, story: Story) -> Story:
+def with_nan(draw: st.DrawFn, setup: Setup, story: Story) -> Story:
     """One request computes NaN from some step on."""
     number = draw(st.sampled_from([number for number, turn in enumerate(story) if not turn.popular]))
     moment = draw(weighted({"queued": 4, "prefill": 2, "decoding": 1}))
-    faulty = dataclasses.replace(story[number], incident="nan", incident_at=moment)
+    incident = "nan" if scans_cache(setup) and draw(chance(0.5)) else "nan/output"
+    faulty = dataclasses.replace(story[number], incident=incident, incident_at=moment)
     return [*story[:number], faulty, *story[number + 1 :]]
 
 
@@ -668,4 +669,4 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story = draw(with_churn(story))
     receipts = some_of({"receipt": (0.6, [True])})
     story = [dataclasses.replace(turn, options=turn.options | draw(receipts)) for turn in story]
-    return draw(with_nan(story)) if checks_nan(setup) and draw(chance(0.3)) else story
+    return draw(with_nan(setup, story)) if draw(chance(0.3)) else story

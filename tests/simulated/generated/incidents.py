@@ -86,7 +86,8 @@ class Incidents:
             yield
         client.engine.has_lost_peer = False
 
-    def _nan(self, client: Client, _how: str) -> Steps:
+    def _nan(self, client: Client, where: str) -> Steps:
+        client.engine.runner.shows_nan = where == "output"
         client.engine.runner.nan_answers.append(client.answer)
         yield
 

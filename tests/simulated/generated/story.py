@@ -131,7 +131,7 @@ class Turn:
     first_answer: int = 1
     """A session's first answer is the next part of the turn's prompt."""
     incident: str | None = None
-    """One of `draws.INCIDENTS` or `draws.STORE_INCIDENTS`, or "nan"."""
+    """One of `draws.INCIDENTS` or `draws.STORE_INCIDENTS`, "nan" in the cache alone, or "nan/output"."""
     incident_at: str = "queued"
     room: int = 0
     """The tokens that still fit when the incident is a full cache."""

@@ -59,6 +59,7 @@ class Step:
     sampled: dict[str, list[int]]
     transfers: list[hooks.Results]
     has_failed: bool
+    with_nan: dict[str, int]
 
 
 def child_of(connector: Any, kind: type = MooncakeLedgerConnector) -> Any:
@@ -265,7 +266,7 @@ class Engine:
             else:
                 metadata = compat.metadata_for(output, len(self.ranks))
                 transfers.append(rank.hooks.step(output, metadata, compute, lambda: None))
-        return Step(output, forward.sampled, transfers, has_failed)
+        return Step(output, forward.sampled, transfers, has_failed, self.runner.nan_in_output(forward))
 
     def _finish(self, step: Step) -> None:
         if step.output.has_structured_output_requests:
@@ -280,6 +281,7 @@ class Engine:
         preempted = {
             request.request_id for request in self.scheduler.requests.values() if request.num_stale_output_tokens
         }
+        result.num_nans_in_logits = step.with_nan or None
         self.scheduler.update_from_output(step.output, result)
         if self.scheduler.num_spec_tokens and not self.model.config.scheduler_config.async_scheduling:
             self.scheduler.update_draft_token_ids(self._drafts(step, preempted))

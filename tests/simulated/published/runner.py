@@ -171,6 +171,8 @@ class Runner:
         """Once a request has computed NaN, so does each request that reads wrong KV."""
         self.nan_answers: list[Answer] = []
         """The requests with these answers compute NaN from their next step on."""
+        self.shows_nan = False
+        """Whether NaN reaches the hidden states. Otherwise it is only in the cache."""
         self._model = model
         self._replay_tokens = replay_tokens
         self._running: dict[str, Running] = {}
@@ -215,6 +217,10 @@ class Runner:
                 work.request.is_wrong = self.has_nan = True
         for work in forward.work.values() if self.has_nan else ():
             work.wrong_shift = NAN
+
+    def nan_in_output(self, forward: Forward) -> dict[str, int]:
+        """What kvledger's search in a real runner would add to the step's output."""
+        return {name: 1 for name, work in forward.work.items() if work.request.is_wrong and self.shows_nan}
 
     def _admit(self, new: NewRequestData) -> Work:
         script = self.scripts[new.req_id].at(len(new.prompt_token_ids))

@@ -19,8 +19,8 @@ class Engine:
         self.jobs = []
         self._sent = 0
 
-    def admit(self, *hit, adapter=None, loads=False):
-        writer = Writer(self.marks.as_hit(set(hit)), self.marks.weights.newest, adapter)
+    def admit(self, *hit, adapter=None, loads=False, name=""):
+        writer = Writer(self.marks.as_hit(set(hit)), self.marks.weights.newest, adapter, name)
         self.marks.admit(writer)
         if not loads:
             self.marks.start(writer)
@@ -300,3 +300,33 @@ class TestNan:
             engine.marks.settled(engine.jobs[3])
             assert engine.marks.found_nan(2, 0, []) == [5]
         assert [engine.marks.is_open(job_id) for job_id in (4, 5)] == [False, True]
+
+    def test_an_output_refuses_the_named_requests_and_those_that_have_hit_them(self, engine):
+        faulty, healthy = engine.admit(name="faulty"), engine.admit(name="healthy")
+        engine.compute(faulty, 1)
+        engine.compute(healthy, 2)
+        reader = engine.admit(1, name="reader")
+        engine.compute(reader, 3)
+        writers = faulty, healthy, reader
+        jobs = [engine.save(writer, block) for block, writer in enumerate(writers, 1)]
+        engine.begin()
+        assert [engine.marks.computed_nan({"faulty", "unknown"}, writers) for _ in range(2)] == [1, 0]
+        assert engine.marks.saves_on_nan() == engine.marks.end_step() == jobs[::2]
+        assert engine.marks.view() == {2: "confirmed"}
+        assert engine.refusals == [(Cause.ON_NAN, {1}), (Cause.ON_NAN, {3})]
+
+    @pytest.mark.parametrize("later_steps", [0, 1])
+    def test_an_admission_that_has_ended_is_found_until_the_outputs_in_flight_have_arrived(self, engine, later_steps):
+        writers = [engine.admit(name=name) for name in ("faulty", "healthy", "idle")]
+        engine.marks.end(writers[2])
+        engine.begin()
+        for _ in range(later_steps):
+            engine.begin()
+        for writer in writers[:2]:
+            engine.marks.end(writer)
+        for _ in range(later_steps):
+            engine.marks.end_step()
+        assert engine.marks.computed_nan({"faulty", "idle"}, []) == 1
+        engine.marks.end_step()
+        assert engine.marks.computed_nan({"healthy"}, []) == 0
+        assert [engine.marks.may_save(writer) for writer in writers] == [False, True, True]

@@ -1,7 +1,8 @@
 """Looks for NaN in the staged copies of a cache group's blocks.
 
 A NaN in a token's activations reaches that token's KV in all later layers. So the check reads only the group's last layer
-with plain floats.
+with plain floats. `vllm_glue/nan_outputs.py` finds such a NaN earlier, and in every format. This scan also finds a NaN that
+is in the cache alone: after a stray write, in a state that no token has read yet, or if a later kernel has clamped it.
 """
 
 from collections.abc import Mapping

@@ -14,6 +14,7 @@ from itertools import islice
 from kvledger.errors import ProtocolError
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Job, Kind, Result
+from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
@@ -39,17 +40,13 @@ SEALED_PIECE_BYTES = 16 << 20
 """A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
 
 NAME = Kind.STORE.value
-NAN_FOUND = "NaN in KV"
 
 
 class NanError(Exception):
     """Stops a save, because the block at this position of its job holds NaN."""
 
     def __init__(self, position: int, layer: str) -> None:
-        super().__init__(
-            f"the KV cache of {layer} holds NaN, so a request's output is probably wrong, and its KV is not saved. If this "
-            "repeats, restart the engine, and check its GPU, dtype and quantization (docs/guides/monitoring.md#kvledgernan)"
-        )
+        super().__init__(f"the KV cache of {layer} holds NaN, so {NAN_ADVICE}")
         self.position = position
 
 
