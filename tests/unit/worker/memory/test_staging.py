@@ -196,9 +196,9 @@ class Cuda:
         )
         empty = torch.empty
 
-        def allocate(size, *, dtype, pin_memory):
+        def allocate(size, *, dtype, device, pin_memory):
             self.calls.append(("allocate", pin_memory))
-            return empty(size, dtype=dtype).fill_(1)  # old bytes of this process
+            return empty(size, dtype=dtype, device=device).fill_(1)  # old bytes of this process
 
         def kernel(size, *, device):
             self.calls.append(("kernel", empty(size).numel() > 0, device))
