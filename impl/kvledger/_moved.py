@@ -68,7 +68,6 @@ MOVED = {
     "identity.changes:WEIGHT_CALLS": "identity.rank_calls",
     "identity.front_end": "identity.media",
     "identity.kept": "identity.digest_cache",
-    "identity.kept:kept_digest": "identity.digest_cache:cached_digest",
     "identity.model:state_of_weights": REMOVED,
     "identity.namespace:facts_of_worker": "_legacy",
     "identity.names:Salted tail_names": REMOVED,

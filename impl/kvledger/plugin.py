@@ -7,9 +7,14 @@ import sys
 from typing import Any
 
 from kvledger.errors import KvledgerError, SetupError
+from kvledger.identity import loaded_files
 from kvledger.settings import NAME
+from kvledger.settings.config import Settings
+from kvledger.settings.place import settings_here
 from kvledger.settings.transfer_config import expandable_variable
+from kvledger.vllm_glue import loading
 from kvledger.vllm_glue.front_end import allow_expandable_segments, before_config_checks, on_engine_config
+from kvledger.vllm_glue.interface import check_rank_names
 
 __all__ = ["NAME", "register"]
 
@@ -22,6 +27,8 @@ def register() -> None:
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
     before_config_checks(_refuse_replacement)
     allow_expandable_segments(_checks_own_memory)
+    loading.around_model_config(loaded_files.reading_config)
+    loading.before_load(_watch_load)
     if "vllm.engine.arg_utils" in sys.modules:  # other processes start no engine, and need not import it
         on_engine_config(_check_engine)
 
@@ -30,6 +37,19 @@ def _check_engine(vllm_config: Any) -> None:
     for own in _single_connectors(vllm_config.kv_transfer_config):
         if connector := _own_class(own):
             connector.check_engine(vllm_config, own)
+
+
+def _watch_load(vllm_config: Any) -> None:
+    settings = None
+    if own := next(filter(_own_class, _single_connectors(vllm_config.kv_transfer_config)), None):
+        share_vllm_logging()
+        check_rank_names()
+        loading.on_weight_files(loaded_files.loader_found)
+        try:
+            settings = settings_here(own.kv_connector_extra_config, os.environ)
+        except KvledgerError:  # the connector reports it, unless a subclass mends the settings first
+            settings = Settings()
+    loaded_files.begin_load(vllm_config, settings)
 
 
 def _refuse_replacement(vllm_config: Any) -> None:

@@ -28,8 +28,10 @@ from kvledger.cache.token_data import without_unsafe_loads
 from kvledger.disk.place import folder_path
 from kvledger.errors import UnsupportedError
 from kvledger.identity.agreement import agreed_facts
+from kvledger.identity.foreign_code import code_facts
 from kvledger.identity.model import override_facts
 from kvledger.identity.namespace import build_keys, engine_facts
+from kvledger.identity.ranks import Ranks
 from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
@@ -208,7 +210,8 @@ class Sides:
         if not by_rank or not all(by_rank):  # a rank without facts has other settings, as `check_ranks` will find
             return engine_facts(self._vllm_config, self.settings)
         model = self._vllm_config.model_config
-        return agreed_facts(by_rank, {} if callable(model.hf_overrides) else override_facts(model, self.settings))
+        facts = agreed_facts(by_rank, {} if callable(model.hf_overrides) else override_facts(model, self.settings))
+        return facts | code_facts(Ranks(self.engine).foreign_code(), self.settings.weights_version)
 
     def _attach(self, given: Settings) -> None:
         if given.uses_local_store:  # no store address: the local store, started if nobody has yet

@@ -54,6 +54,7 @@ NoticesWrite == TRUE
 NoticesOwnCode == ~fixed
 NoticesReset == reads # "none" /\ ~fixed
 NoticesHint == reads # "none" /\ ~fixed
+NoticesIdle == reads # "none" /\ ~fixed
 DoubtAtReset == Doubt
 DoubtAtCall(sign) == Stronger(doubt, sign)
 SeenAtWrite == told
@@ -113,8 +114,15 @@ Spared(atOnce) ==
 ResetSparesConnector == TRUE /\ Spared(FALSE)  \* the conjunction keeps the action's name in TLC's graph
 ServerResets == reads # "none" /\ Spared(TRUE)
 
+(* A program may write into the model of its idle engine, and need not reset anything.  Its next request raises the doubt. *)
+IdleWrite ==
+  /\ UNCHANGED <<settings, told, cache, old, epoch, mute, fresh, seen, readings, wasAlone, own, window, touched, broken>>
+  /\ weights' \in {weights} \cup IF ~fixed /\ told = seen THEN Noticeable ELSE {}
+  /\ doubt' = IF NoticesIdle THEN Stronger(doubt, "HINT") ELSE doubt
+
 (* ---- Changes.  ASSUMED: a version is true when it is told.  With fixed_weights, only vLLM's own calls write weights.
-   Without it, weights may also change without any call, but only between a reset and the next request or version.
+   Without it, weights that cannot be read may also change without any call, but only between a reset and the next request
+   or version.
    Only a call of unknown code begins or ends the steering.                                                            *)
 Written == IF "steered" \in cache \cup own \cup {weights} THEN Versions \cup {weights} ELSE Weights
 Called(noticed, sign) ==
@@ -134,7 +142,8 @@ SiblingLoads ==
   /\ UNCHANGED <<settings, weights, told, old, epoch, fresh, seen, doubt, readings, wasAlone, own, window, touched, broken>>
 
 (* ASSUMED: a model that has just got new weights or a new adapter is not steered.  Trainers write through unknown code, so
-   replicas could never share without this assumption.  StartStaysClean limits the harm if it is false.                    *)
+   replicas could never share without this assumption.  The code also puts the names of all other unknown calls into the
+   epoch, which only splits the epochs of this model.  So the assumption must hold only among engines with the same calls. *)
 IsTrained == reads = "all" /\ (Tensors(weights) # known \/ doubt = "ADAPTER")
 UpdatesAreVisible == IsTrained => weights # "steered"
 
@@ -174,7 +183,7 @@ BlindRequest == reads # "none" /\ Serve(TRUE, "unknown")  \* a rank sleeps, or i
 Step == ~fresh /\ Serve(StepLooks, Digest)  \* of a request that runs already
 
 Next == \/ Reset \/ RemoteReset \/ Pause \/ ResetRefused \/ ResetSparesConnector \/ ServerResets
-        \/ Write \/ OwnCode \/ OwnCodeWritesAdapter \/ HiddenWrite \/ Tell
+        \/ Write \/ OwnCode \/ OwnCodeWritesAdapter \/ HiddenWrite \/ IdleWrite \/ Tell
         \/ SiblingLoads \/ Request \/ BlindRequest \/ Step
 Spec == Init /\ [][Next]_vars
 

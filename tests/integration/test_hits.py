@@ -45,7 +45,7 @@ class TestOnArrival:
 
     def test_requests_that_arrive_together_cost_one_call(self, engines):
         engines().serve("a", PROMPT)
-        warm = engines(lookup_wait_s=0.0, read_format_1=False)  # else the misses cost one more call, for old objects
+        warm = engines(lookup_wait_s=0.0)
         gate = hold(warm.clients["lookup"], "exists", call=1)
         warm.add("first", PROMPT)
         warm.step()

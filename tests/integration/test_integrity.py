@@ -136,5 +136,6 @@ def test_engines_without_checksums_read_what_they_stored_before_and_others_do_no
     with writing_format_1():
         engines(integrity="off").serve("a", PROMPT[:9])
     assert engines(integrity="off", read_format_1=False).serve("a", PROMPT) == 8
-    hits = [engines(integrity=integrity, role="kv_consumer").serve("a", PROMPT) for integrity in ("off", "on")]
-    assert hits == [(len(PROMPT) - 1) // 4 * 4, 8]
+    readers = ({"integrity": "off"}, {"read_format_1": True}, {})
+    hits = [engines(**settings, role="kv_consumer").serve("a", PROMPT) for settings in readers]
+    assert hits == [(len(PROMPT) - 1) // 4 * 4, 8, 0]

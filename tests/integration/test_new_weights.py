@@ -1,6 +1,7 @@
 """Engines whose weights kvledger reads in the ranks. The suite's KV follows the tensors, so a wrong hit is a wrong answer."""
 
 import itertools
+from functools import partial
 
 import pytest
 import torch
@@ -50,6 +51,9 @@ class Trained(Worker):
 
     def add_hook(self):
         self.hook = self.model.register_forward_hook(lambda *_: None)
+
+    def remove_hook(self):
+        self.hook.remove()
 
     def fail_halfway(self):
         self.swap_two_rows()
@@ -114,6 +118,17 @@ class Replica:
         """Like `serve`, after an eviction of vLLM's whole cache. A reset would make kvledger read the weights."""
         self.engine.pool.evict_blocks(set(range(self.engine.shape.num_blocks)))
         return self.serve(prompt, **fields)
+
+    def in_next_step(self, action):
+        """Something happens in the ranks while they compute."""
+        executor = self.core.model_executor
+
+        def act_and_execute(*arguments, **options):
+            del executor.execute_model
+            action()
+            return executor.execute_model(*arguments, **options)
+
+        executor.execute_model = act_and_execute
 
     def allow_old_kv(self):
         """Without a reset, vLLM itself computes on KV of the old weights."""
@@ -182,7 +197,7 @@ def test_training_runs_stay_apart_and_a_version_still_shares_with_weights_that_c
     ],
 )
 def test_a_probe_that_is_known_to_be_harmless_costs_no_hit_and_no_save(make, probe, settings):
-    probed, other = make(max_num_batched_tokens=8, **settings), make()
+    probed, other = make(server=True, max_num_batched_tokens=8, **settings), make()
     reads = probed.reads
     request = probed.add(PROMPT)
     probed.engine.run(lambda: probed.call(probe) or request.is_finished())
@@ -278,10 +293,15 @@ def test_after_an_update_only_a_server_ignores_a_bare_reset(make, server, hit):
 def test_scratch_with_an_unknown_name_costs_no_hit(make, event, server):
     replica = make(server=server)
     layer = replica.workers[1].model.layers[0]
-    replica.serve()
+
+    def write_scratch(value):
+        layer.last_rows = [torch.full([3], value)]
+        layer.register_buffer("counts", torch.full([3], value), persistent=server)
+
     for forward in (1.0, 2.0):
-        layer.last_rows = [torch.full([3], forward)]
-        layer.register_buffer("counts", torch.full([3], forward), persistent=server)
+        replica.in_next_step(partial(write_scratch, forward))
+        replica.serve()
+        assert layer.counts[0] == forward
         event(replica)
         assert (replica.serve_afresh(), replica.faults) == (FULL, {})
 
@@ -314,10 +334,91 @@ def test_unreadable_weights_hide_no_change_of_the_rest(make, obstacle, change):
         assert replica.serve() == FULL
         change(replica.workers[1])
         replica.follow_tensors()
-        for hit in (0, FULL):
+        is_first_hook = change is Trained.add_hook and obstacle is not Trained.add_hook
+        for hit in (0, 0 if is_first_hook else FULL):
             plain_reset(replica)
             assert replica.serve() == hit
-        assert replica.faults == {"alone after a reset": 1}
+        assert replica.faults == {"alone after a reset": 1} | ({"foreign code": 1} if is_first_hook else {})
+
+
+def write_weights(worker):
+    worker.change_one_value()
+
+
+def write_a_derived_table(worker):
+    """As a rotary embedding's table, which no checkpoint holds."""
+    worker.model.table.neg_()
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+@pytest.mark.parametrize("write", [write_weights, write_a_derived_table, Trained.change_a_number])
+def test_what_a_program_writes_into_its_idle_engine_reaches_no_other_engine(make, write, has_served):
+    def add_table(worker):
+        worker.model.register_buffer("table", torch.ones(3), persistent=False)
+
+    edited, untouched = make(prepare=add_table), make(prepare=add_table)
+    untouched.serve()
+    if has_served:
+        assert edited.serve() == FULL
+    write(edited.workers[1])
+    edited.workers[1].strength = 1  # the suite's KV follows only some tensors
+    edited.follow_tensors()
+    assert [edited.serve_afresh(), edited.serve(OTHER_PROMPT), edited.serve_afresh()] == [0, 0, FULL]
+    assert untouched.serve(OTHER_PROMPT) == 0
+
+
+def test_a_write_between_a_programs_request_and_its_first_step_is_noticed(make):
+    edited, untouched = make(), make()
+    edited.add(PROMPT)
+    write_weights(edited.workers[1])
+    edited.follow_tensors()
+    edited.engine.run_to_idle()
+    assert untouched.serve() == 0
+
+
+def test_an_adapter_that_a_program_writes_into_its_idle_engine_loses_its_hits(make, tmp_path):
+    replica, lora = make(), LoRARequest("style", 1, str(make_adapter(tmp_path)))
+    replica.in_next_step(lambda: [worker.put_adapter(1, 1) for worker in replica.workers])
+    assert [replica.serve_afresh(lora_request=lora) for _ in range(2)] == [0, FULL]
+    replica.workers[1].put_adapter(1, 2)
+    assert replica.serve_afresh(lora_request=lora) == 0
+
+
+@pytest.mark.parametrize("settings", [{"server": True}, {"fixed_weights": True}])
+def test_a_server_and_an_engine_with_fixed_weights_read_nothing_between_requests(make, settings):
+    replica = make(**settings)
+    reads = replica.reads
+    assert [replica.serve(), replica.serve_afresh(), replica.reads] == [0, FULL, reads]
+
+
+@pytest.mark.parametrize("server", [False, True])
+def test_an_engine_that_gets_a_hook_uses_no_stored_kv_until_the_hook_is_gone(make, server):
+    """Plain vLLM is right here, although the hook steers each request differently, because its cache is empty each time."""
+    replica = make(server=server)
+    replica.call("add_hook")
+    for strength in (1, 0, 2):
+        replica.workers[1].strength = strength
+        replica.follow_tensors()
+        assert replica.serve_afresh() == 0
+    assert replica.faults["foreign code"] == 1
+    replica.call("remove_hook")
+    assert [replica.serve_afresh(), replica.serve_afresh()] == [0, FULL]
+
+
+@pytest.mark.parametrize("serves_between", [False, True])
+@pytest.mark.parametrize("by_call", [False, True])
+def test_an_invisible_change_stays_apart_after_new_weights(make, serves_between, by_call):
+    steered, plain = make(), make()
+    steered.call("steer", 1)
+    if serves_between or not by_call:
+        steered.serve(OTHER_PROMPT)
+    for replica in (steered, plain):
+        if by_call:
+            replica.call("swap_two_rows")
+        else:
+            write_weights(replica.workers[1])
+            replica.follow_tensors()
+    assert [steered.serve(), plain.serve()] == [0, 0]
 
 
 def test_an_update_of_many_calls_is_read_as_often_as_one_call(make):
@@ -503,8 +604,7 @@ def test_a_call_that_replaces_an_adapter_of_files_outdates_only_that_adapter(mak
 def test_an_adapter_that_is_replaced_before_the_reset_loses_its_hits(make, tmp_path, packed):
     replica = make(packed=packed)
     lora = LoRARequest("style", 1, str(make_adapter(tmp_path)))
-    for worker in replica.workers:
-        worker.put_adapter(1, 1)  # as vLLM loads it for the first request
+    replica.in_next_step(lambda: [worker.put_adapter(1, 1) for worker in replica.workers])  # as vLLM loads it
     replica.serve(lora_request=lora)
     for seed, hit in ((1, FULL), (2, 0), (3, 0)):
         for worker in replica.workers:

@@ -106,15 +106,15 @@ def test_old_objects_are_hit_and_stored_again_with_a_checksum(old_store, name):
             assert snapshot["load_jobs"]["done"] == snapshot["loads_accepted"]
             return int(snapshot["hit_tokens"])
 
-    assert hit_tokens(read_format_1=False, role="kv_consumer") == 0
-    assert hit_tokens() == 16
-    assert hit_tokens(read_format_1=False, role="kv_consumer") == 16
+    assert hit_tokens(role="kv_consumer") == 0
+    assert hit_tokens(read_format_1=True) == 16
+    assert hit_tokens(role="kv_consumer") == 16
 
 
 def test_one_hit_may_have_blocks_of_both_formats(engines):
     with writing_format_1():
         old = engines()
-    new, reader = engines(), engines()
+    new, reader = engines(), engines(read_format_1=True)
     for engine, tokens in ((new, 9), (old, 17), (reader, 17)):
         engine.add("a", PROMPT[:tokens])
         engine.assert_right()

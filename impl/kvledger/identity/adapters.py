@@ -45,9 +45,12 @@ class Adapters:
     vLLM reads an adapter once and keeps it, or not. When its files change later, or another adapter takes its number, nobody
     outside can tell which of the two a block was computed with. vLLM's own cache keeps such blocks. So from then on nothing
     is shared under that path until the engine is restarted, unless `written` knows the adapter from the ranks.
+
+    Without `full`, large adapters are known by samples of their files.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, full: bool = True) -> None:
+        self._full = full
         self.numbers = AdapterNumbers()
         self.written = WrittenAdapters()
         self._seen: dict[str, Seen] = {}
@@ -141,7 +144,7 @@ class Adapters:
         elif any(state != earlier for earlier in ([seen.state] if seen else self._when_added.get(path, {}).values())):
             self._give_up([path], "its files or their form changed; load the new ones under another path")
         elif seen is None:
-            self._seen[path] = Seen(state, _content(Path(path).expanduser(), lora))
+            self._seen[path] = Seen(state, _content(Path(path).expanduser(), lora, full=self._full))
 
     def _give_up(self, paths: Iterable[str], why: str) -> None:
         for path in paths:
@@ -167,14 +170,14 @@ def _state(lora: "LoRARequest") -> tuple[object, ...]:
     return (lora.is_3d_lora_weight, *map(state_of_file, files)) if files else ()
 
 
-def _content(path: Path, lora: "LoRARequest") -> bytes:
+def _content(path: Path, lora: "LoRARequest", *, full: bool) -> bytes:
     files = _files(path)
     config = json.loads((path / CONFIG).read_text(encoding="utf-8")) if path / CONFIG in files else {}
     if not isinstance(config, dict):
         raise ValueError(f"{CONFIG} holds no JSON object")
     facts = {
         "config": {name: value for name, value in config.items() if name not in _VOLATILE},
-        "weights": weights_digest([p for p in files if p.name != CONFIG]),
+        "weights": weights_digest([p for p in files if p.name != CONFIG], full=full),
         "3d": bool(lora.is_3d_lora_weight),
     }
     return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).digest()

@@ -1,4 +1,4 @@
-"""Digests of whole checkpoints, cached in the user's cache folder as long as the files look unchanged."""
+"""Digests of checkpoints, kept on disk for as long as their files look unchanged."""
 
 import contextlib
 import fcntl
@@ -6,67 +6,123 @@ import hashlib
 import json
 import logging
 import os
+import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.runtime.clock import running_time
+from kvledger.secret import Secret
+from kvledger.settings.config import Settings
+from kvledger.settings.secret_file import read_secrets
 
 logger = logging.getLogger(__name__)
 
 LOCK_WAIT_S = 600.0
 """How long a process waits for another that reads the same checkpoint, before it reads itself."""
 
+_KNOWN: dict[tuple["DigestCache", str], str] = {}
+"""What this process has found, so that it reads nothing twice even if it cannot write the folder."""
+_READING = threading.Lock()
+
 
 def cache_folder() -> Path:
-    """Where digests are cached: `$XDG_CACHE_HOME/kvledger`, by default below `~/.cache`. RuntimeError without both."""
+    """The default folder: `$XDG_CACHE_HOME/kvledger`, or else below `~/.cache`. RuntimeError without both."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvledger"
 
 
-def cached_digest(files: Sequence[Path], compute: Callable[[], str]) -> str:
-    """The cached digest of `files` if their sizes, times and inodes are as they were; else `compute()`, then cached.
-
-    Ranks of one host wait for the first of them. A cache folder that cannot be written costs only the caching.
-    """
-    name = hashlib.sha256(b"\n".join(os.fsencode(p.resolve()) for p in files)).hexdigest()[:32]
-    digest = None
-    try:
-        entry = cache_folder() / f"{name}.json"
-        with _locked(entry.with_suffix(".lock")):
-            state = [state_of_file(p) for p in files]
-            digest = _read(entry, state)
-            if digest is None:
-                digest = compute()
-                if state == [state_of_file(p) for p in files]:
-                    temporary = entry.with_suffix(f".{os.getpid()}")
-                    temporary.write_text(json.dumps({"state": state, "digest": digest}), encoding="utf-8")
-                    temporary.replace(entry)
-            return digest
-    except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home folder, as in many containers
-        logger.warning(
-            "kvledger: the weights' digest cannot be cached (%s), so every start reads all weights; set XDG_CACHE_HOME to a "
-            "directory that this user can write",
-            error,
-        )
-        return digest or compute()
-
-
 def state_of_file(path: Path) -> list[int]:
-    """Changes whenever the file is written or replaced."""
+    """Changes whenever the file is written or replaced. It lacks the device's number, which changes with each mount."""
     stat = path.stat()
-    return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino, stat.st_dev]
+    return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino]
 
 
-def _read(entry: Path, state: list[list[int]]) -> str | None:
-    if not entry.is_file():
-        return None
-    try:
-        content = json.loads(entry.read_text(encoding="utf-8"))
-    except ValueError:
-        logger.warning("kvledger: %s is not readable, made anew", entry)
-        return None
-    fits = isinstance(content, dict) and content.get("state") == state and "digest" in content
-    return str(content["digest"]) if fits else None
+@dataclass(frozen=True)
+class DigestCache:
+    """A folder with one entry for each set of files.
+
+    The folder may lie on a shared disk, where a forged entry would give an engine the keys of another model. So an
+    engine with a secret seals its entries.
+    """
+
+    folder: str | None = None
+    secret: Secret | None = None
+
+    @classmethod
+    def of(cls, settings: Settings) -> "DigestCache":
+        return cls(settings.digest_dir, next(iter(read_secrets(settings)), None))
+
+    def digest(self, kind: str, files: Sequence[Path], compute: Callable[[], str]) -> str:
+        """The digest of this kind that was kept for the files as they are now, or else `compute()`.
+
+        The ranks of a host wait for the first of them. A folder that cannot be written costs only the keeping.
+        """
+        paths = json.dumps([kind, *(str(file.resolve()) for file in files)])
+
+        def look() -> str:
+            return json.dumps([paths, *map(state_of_file, files)])
+
+        with _READING:
+            state = look()
+            if (self, state) in _KNOWN:
+                return _KNOWN[self, state]
+            with self._entry(paths) as entry:
+                digest = self._read(entry, state)
+                if digest is None:
+                    digest = compute()
+                    if look() != state:
+                        return digest
+                    self._write(entry, state, digest)
+            _KNOWN[self, state] = digest
+            return digest
+
+    @contextlib.contextmanager
+    def _entry(self, paths: str) -> Iterator[Path | None]:
+        """The file of the entry, which this process holds alone. None if there is no folder."""
+        name = hashlib.sha256(f"{paths} {self.secret}".encode()).hexdigest()[:32]
+        with contextlib.ExitStack() as held:
+            entry: Path | None
+            try:
+                entry = (Path(self.folder).expanduser() if self.folder else cache_folder()) / f"{name}.digest"
+                held.enter_context(_locked(entry.with_suffix(".lock")))
+            except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home, as in many containers
+                _warn(error)
+                entry = None
+            yield entry
+
+    def _read(self, entry: Path | None, state: str) -> str | None:
+        if entry is None:
+            return None
+        try:
+            digest, seal = entry.read_text(encoding="ascii").split()
+        except (OSError, ValueError):
+            return None
+        return digest if seal == self._seal(state, digest) else None
+
+    def _write(self, entry: Path | None, state: str, digest: str) -> None:
+        if entry is None:
+            return
+        try:
+            temporary = entry.with_suffix(f".{uuid.uuid4().hex}")
+            temporary.write_text(f"{digest} {self._seal(state, digest)}\n", encoding="ascii")
+            temporary.replace(entry)
+        except OSError as error:
+            _warn(error)
+
+    def _seal(self, state: str, digest: str) -> str:
+        """Ties the digest to the state of its files."""
+        text = f"digest {digest} of {state}"
+        return self.secret.hide_text(text) if self.secret else hashlib.sha256(text.encode()).hexdigest()
+
+
+def _warn(error: Exception) -> None:
+    logger.warning(
+        "kvledger: the weights' digest cannot be kept (%s), so every start reads all weights; set digest_dir to a "
+        "directory that this user can write",
+        error,
+    )
 
 
 @contextlib.contextmanager
@@ -84,4 +140,7 @@ def _locked(path: Path) -> Iterator[None]:
                     logger.warning("kvledger: %s is held for too long; reading the weights beside its holder", path)
                     break
                 time.sleep(0.1)
-        yield
+        try:
+            yield
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked meanwhile

@@ -45,10 +45,10 @@ _COUNTED_INTEGERS = re.compile(
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _PLAIN = frozenset({int, bool, str, type(None)})
 
-_LAYER_CODE = ("vllm.model_executor.", "vllm.models.", "vllm.v1.attention.", "vllm.third_party.", "vllm.kernels.")
-_ENGINE_PACKAGES = frozenset({"vllm", "torch", "transformers", "transformers_modules"})
-_CLOSED_PACKAGES = _ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger", "ray", "triton", "flashinfer", "cutlass"}
-"""Outside _LAYER_CODE, their objects are configurations, connections and compilers, which lead to the whole process."""
+LAYER_CODE = ("vllm.model_executor.", "vllm.models.", "vllm.v1.attention.", "vllm.third_party.", "vllm.kernels.")
+ENGINE_PACKAGES = frozenset({"vllm", "torch", "transformers", "transformers_modules"})
+_CLOSED_PACKAGES = ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger", "ray", "triton", "flashinfer", "cutlass"}
+"""Outside LAYER_CODE, their objects are configurations, connections and compilers, which lead to the whole process."""
 
 
 class Content:
@@ -142,29 +142,29 @@ class Content:
                 continue
             if name in own and not _is_method_of(owner, function):
                 self.add_hooks(path, function)
-            self.facts[f"{path}.{name}()"] = repr(list(_origins(function)))
+            self.facts[f"{path}.{name}()"] = repr(list(origins(function)))
 
     def add_hooks(self, path: str, *hooks: object) -> None:
         """A foreign hook may steer the model by any state of the process, so no digest can name its effect."""
-        origins = [origin for hook in hooks for origin in _origins(hook)]
-        foreign = [module for module, _ in origins if module.partition(".")[0] not in _ENGINE_PACKAGES]
+        found = [origin for hook in hooks for origin in origins(hook)]
+        foreign = [module for module, _ in found if module.partition(".")[0] not in ENGINE_PACKAGES]
         if foreign:
             self.obstacles.append(f"code of {foreign[0]} hooks or replaces the forward of {path}")
-            self.facts[f"{path} hooks"] = self.facts.get(f"{path} hooks", "") + repr(origins)
+            self.facts[f"{path} hooks"] = self.facts.get(f"{path} hooks", "") + repr(found)
 
 
-def _origins(function: Any) -> Iterator[tuple[str, str]]:
+def origins(function: Any) -> Iterator[tuple[str, str]]:
     """The module and a description of the function, and of all that it wraps. `functools.wraps` falsifies `__module__`."""
     if isinstance(function, functools.partial):
-        yield from _origins(function.func)
+        yield from origins(function.func)
     elif hasattr(function, "__code__"):
         module = _module_of(function)
-        is_engine = module.partition(".")[0] in _ENGINE_PACKAGES
-        yield module, function.__code__.co_name if is_engine else _text_of(function.__code__)
+        is_engine = module.partition(".")[0] in ENGINE_PACKAGES
+        yield module, function.__code__.co_name if is_engine else text_of(function.__code__)
     else:
         yield type(function).__module__, type(function).__qualname__
     if hasattr(function, "__wrapped__"):
-        yield from _origins(function.__wrapped__)
+        yield from origins(function.__wrapped__)
 
 
 def _module_of(function: Any) -> str:
@@ -173,10 +173,10 @@ def _module_of(function: Any) -> str:
     return str(function.__globals__.get("__name__", "vllm" if is_generated else "an unnamed module"))
 
 
-def _text_of(code: CodeType) -> str:
+def text_of(code: CodeType) -> str:
     """The text has no file name, address or order of a set, because those differ between replicas."""
     constants = [
-        _text_of(value) if isinstance(value, CodeType) else value
+        text_of(value) if isinstance(value, CodeType) else value
         for value in code.co_consts
         if not isinstance(value, frozenset)
     ]
@@ -215,7 +215,7 @@ def _counts_integers(name: str) -> bool:
 def _may_hold_weights(value: object) -> bool:
     module = type(value).__module__
     is_foreign = module.partition(".")[0] not in _CLOSED_PACKAGES
-    return is_foreign or module.startswith(_LAYER_CODE) or isinstance(value, SimpleNamespace)
+    return is_foreign or module.startswith(LAYER_CODE) or isinstance(value, SimpleNamespace)
 
 
 def _packed(path: str) -> str:

@@ -72,6 +72,8 @@ class BlockNames:
     """What the blocks of requests are called in the store. Without `media`, the names that callers give to media are trusted."""
 
     def __init__(self, plan: GroupPlan, adapters: Adapters, media: Media | None = None) -> None:
+        self.are_withheld = False
+        """No block has a name, because nothing tells what the model does with a request."""
         self._plan = plan
         self._adapters = adapters
         self._media = media
@@ -84,7 +86,7 @@ class BlockNames:
 
     def hashes(self, request: "Request") -> Sequence[bytes] | None:
         """vLLM's hashes, with the adapter's content; None if the request's blocks must not be shared."""
-        if self._media is not None and not self._media.named_by_content(request):
+        if self.are_withheld or (self._media is not None and not self._media.named_by_content(request)):
             return None
         salt = self._adapters.salt(request.lora_request)
         if salt is None or is_unshared(request) or (salt and self._adapters.may_mix_media(request)):

@@ -67,6 +67,31 @@ def name_of(method: object) -> str:
     return f"{getattr(method, '__module__', '')}.{getattr(method, '__qualname__', type(method).__name__)}"
 
 
+class Callers:
+    """The unknown code that has run on an engine's ranks. It may have changed the computation in a way that no digest shows.
+
+    If one such call is all that has touched the model, it is the trainer's, and the weights tell what it has done.
+    """
+
+    def __init__(self) -> None:
+        self._unknown: set[str] = set()
+        self._has_other_writer = False
+
+    def called(self, name: str, arguments: tuple[Any, ...]) -> None:
+        if name in WEIGHT_CALLS:
+            self.written_otherwise()
+        elif name not in HARMLESS_CALLS:
+            self._unknown.add(" ".join([name, *map(name_of, filter(callable, arguments))]))  # as for `apply_model`
+
+    def written_otherwise(self) -> None:
+        """vLLM itself, or the program around the engine, has written weights."""
+        self._has_other_writer = True
+
+    def beside_updates(self) -> list[str]:
+        """The calls that another engine must have had, too, before equal weights mean equal KV."""
+        return sorted(self._unknown) if len(self._unknown) + self._has_other_writer > 1 else []
+
+
 def effect_of(name: str, arguments: tuple[Any, ...]) -> Effect:
     """What the call may do to the weights, even if it fails."""
     if name in HARMLESS_CALLS:

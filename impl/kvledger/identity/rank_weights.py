@@ -11,6 +11,7 @@ import torch
 import xxhash
 from torch import nn
 
+from kvledger.identity.foreign_code import Patch, running_patches
 from kvledger.identity.model_content import Content
 from kvledger.identity.tensor_digest import digests_of
 
@@ -56,6 +57,7 @@ class Reading(NamedTuple):
     """Why some weights cannot be read, as a clause for the log. The digests cover the rest."""
     has_failed: bool = False
     """Nothing was read, for the reason in `unreadable`."""
+    patches: frozenset[Patch] = frozenset()
 
 
 def read_weights(worker: Any, *, with_parameters: bool = True) -> Reading:
@@ -65,11 +67,12 @@ def read_weights(worker: Any, *, with_parameters: bool = True) -> Reading:
         facts = Content()
         facts.facts = others.facts
         digests, size = _digests([parameters if with_parameters else Content(), others, buffers, facts])
+        patches = running_patches(worker)
     except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
         return _failure(error)
     of_parameters, of_others, of_buffers, of_facts = digests
     obstacle = next(iter(parameters.obstacles + others.obstacles), "")
-    return Reading(of_parameters, of_others, of_buffers, of_facts, size=size, unreadable=obstacle)
+    return Reading(of_parameters, of_others, of_buffers, of_facts, size=size, unreadable=obstacle, patches=patches)
 
 
 def read_adapters(worker: Any, numbers: Collection[int] | None = None) -> Reading:

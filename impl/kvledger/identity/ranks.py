@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, NamedTuple, TypeVar
 
+from kvledger.identity.foreign_code import ForeignCode, Patch, foreign_code
 from kvledger.identity.rank_calls import is_empty_method, wakes_weights
 from kvledger.identity.rank_weights import AdapterDigests, Reading, read_adapters, read_weights
 from kvledger.keys import fingerprint
@@ -47,6 +48,7 @@ def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, 
         "weights": lambda: read_weights(worker),
         "others": lambda: read_weights(worker, with_parameters=False),
         "adapters": lambda: read_adapters(worker, argument),
+        "code": lambda: foreign_code(worker),
         "method": lambda: is_empty_method(worker, argument),
     }
     return ticket, questions[subject]()
@@ -61,6 +63,9 @@ class Ranks:
     def __init__(self, engine: Engine) -> None:
         self.at_start: Content | None = None
         self.obstacle = "read_weights is false" if engine.has_core else "kvledger runs without vLLM's engine"
+        self.new_patches: frozenset[Patch] = frozenset()
+        """The foreign hooks and replaced methods of the last reading that the ranks did not have at the start."""
+        self._first_patches: frozenset[Patch] = frozenset()
         self._engine = engine
         self._count = engine.facts.ranks
         self._are_asleep = False
@@ -71,6 +76,7 @@ class Ranks:
             return
         began = real_time()
         if readings := self._readings("weights"):
+            self._first_patches = _patches(readings)
             self.at_start = _content(readings)
             gigabytes = sum(reading.size for reading in readings) / 1e9
             seconds = real_time() - began
@@ -109,7 +115,13 @@ class Ranks:
     def read(self, *, with_parameters: bool = True) -> Content | None:
         subject = "weights" if with_parameters else "others"
         readings = self._readings(subject) if self.are_comparable else None
-        return _content(readings) if readings else None
+        if not readings:
+            return None
+        self.new_patches = _patches(readings) - self._first_patches
+        if not self.new_patches:
+            return _content(readings)
+        self.obstacle = str(min(self.new_patches))
+        return _content(readings)._replace(is_complete=False)
 
     def read_adapters(self, numbers: Collection[int] | None = None) -> dict[int, AdapterDigests | None] | None:
         """The digests of these adapters, or of all, by number. They are None if only some ranks hold the adapter."""
@@ -122,6 +134,11 @@ class Ranks:
             joined = AdapterDigests(_join(one.on_host for one in by_rank), _join(one.whole for one in by_rank))
             digests[number] = joined if len(by_rank) == len(readings) else None
         return digests
+
+    def foreign_code(self) -> list[ForeignCode]:
+        """What each rank has found."""
+        answers = self._ask("code", ForeignCode, None)
+        return [ForeignCode.unknown(answers)] if isinstance(answers, str) else answers
 
     def is_empty(self, method: str) -> bool:
         """Whether this method of the workers does nothing, as with a liveness probe."""
@@ -161,9 +178,13 @@ def _content(readings: list[Reading]) -> Content:
         parameters=_join(reading.parameters for reading in readings),
         others=_join(reading.others for reading in readings),
         buffers=_join(reading.buffers for reading in readings),
-        facts=_join(reading.facts for reading in readings),
+        facts=_join([*(reading.facts for reading in readings), *map(repr, sorted(_patches(readings)))]),
         is_complete=not any(reading.unreadable for reading in readings),
     )
+
+
+def _patches(readings: list[Reading]) -> frozenset[Patch]:
+    return frozenset(patch for reading in readings for patch in reading.patches)
 
 
 def _join(digests: Iterable[str]) -> str:

@@ -1,21 +1,28 @@
 """What weight files hold, as one digest: every tensor counts, whatever file or folder it lies in.
 
 A checkpoint is read as regions: the tensors of a safetensors file, the records of a PyTorch archive, else the whole
-file. Up to `FULL_BELOW` bytes all of it is read; above that, samples of each region (`docs/reference/sharing.md` says what is
-not seen then), or all of it with `full`.
+file. Every byte counts. Only with `weights_digest: sampled` is a large checkpoint known by samples of each region.
 """
 
 import hashlib
 import json
+import logging
 import os
 import struct
 import zipfile
-from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
-from kvledger.identity.digest_cache import cached_digest
+from kvledger.identity.digest_cache import DigestCache
+from kvledger.runtime.clock import running_time
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors", ".ckpt", ".npz")
 
@@ -29,7 +36,8 @@ TENSOR_SAMPLES = 64
 MAX_SAMPLES = 1 << 17
 """Most samples of a checkpoint, but 3 of each tensor always: a start must not wait for more than seconds."""
 _THREADS = 16
-_PIECE = 8 * 1024**2
+_PROGRESS_S = 10.0
+_PIECE = 1024**2
 _MAX_HEADER = 100 * 1024**2
 
 # vLLM takes safetensors before .bin before .pt for all of these: the same files, read in another way.
@@ -61,6 +69,8 @@ def served_files(folder: Path, load_format: str) -> list[Path]:
     if not known:
         return files
     top = [p for p in files if p.parent == folder]
+    if load_format == "runai_streamer" and (streamed := [p for p in top if p.suffix == ".safetensors"]):
+        return streamed + [p for p in files if p.parent != folder]  # this loader ignores the index
     return _chosen(folder, top, load_format) + [p for p in files if p.parent != folder]
 
 
@@ -96,37 +106,56 @@ def _indexed(index: Path, files: list[Path]) -> list[Path]:
 # -- what they hold --------------------------------------------------------
 
 
-def weights_digest(files: Sequence[Path], *, full: bool = False) -> str:
+def weights_digest(files: Sequence[Path], *, full: bool = True, cache: DigestCache | None = None) -> str:
     """32 hex digits over all regions of `files`; no file's name, nor how tensors are spread over files, matters.
 
-    `full` reads every byte, once per state of the files: the result is kept in the user's cache folder.
+    Without `full`, a large checkpoint is only sampled. With a `cache`, the files are read once for each of their states.
 
     Raises:
         OSError: a file cannot be read.
     """
-    if full:
-        return cached_digest(files, lambda: _digest(files, whole=True))
-    return _digest(files, whole=sum(p.stat().st_size for p in files) <= FULL_BELOW)
+    whole = full or is_small(files)
+    if cache is None:
+        return _digest(files, whole=whole)
+    return cache.digest("full" if whole else "sampled", files, lambda: _digest(files, whole=whole))
+
+
+def is_small(files: Iterable[Path]) -> bool:
+    return sum(file.stat().st_size for file in files) <= FULL_BELOW
 
 
 def _digest(files: Sequence[Path], *, whole: bool) -> str:
     notes: set[str] = set()
     regions = [region for path in files for region in _regions(path, notes)]
     share = min(1.0, MAX_SAMPLES / max(1, sum(_wanted(r) for r in regions)))
-    descriptors = {path: os.open(path, os.O_RDONLY) for path in files}
-    try:
-        for fd in descriptors.values():
-            if not whole and hasattr(os, "posix_fadvise"):  # no read-ahead of 128 KiB around 4 KiB
-                os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
-        with ThreadPoolExecutor(_THREADS) as pool:
-            parts = pool.map(lambda r: _region_digest(descriptors[r.path], r, whole, share), regions)
-            digest = hashlib.sha256("\n".join(sorted(notes)).encode())
-            for part in sorted(parts):
-                digest.update(part)
-    finally:
-        for fd in descriptors.values():
-            os.close(fd)
+    parts = in_parallel(lambda region: _region_digest(region, whole, share), {r: r.size for r in regions})
+    digest = hashlib.sha256("\n".join(sorted(notes)).encode())
+    for part in sorted(parts[region] for region in regions):
+        digest.update(part)
     return digest.hexdigest()[:32]
+
+
+def in_parallel(read: Callable[[T], R], sizes: Mapping[T, int]) -> dict[T, R]:
+    """Reads all items on several threads, and logs the progress. `sizes` has the bytes of each item.
+
+    No item waits in the pool, because a process whose start has failed would read all such items before it could exit.
+    """
+    results: dict[T, R] = {}
+    running: dict[Future[R], T] = {}
+    waiting = list(reversed(list(sizes)))
+    next_line = running_time() + _PROGRESS_S
+    with ThreadPoolExecutor(_THREADS, "kvledger-digest") as pool:
+        while waiting or running:
+            while waiting and len(running) < _THREADS:
+                item = waiting.pop()
+                running[pool.submit(read, item)] = item
+            for done in wait(running, _PROGRESS_S, FIRST_COMPLETED).done:
+                results[running.pop(done)] = done.result()
+            if running_time() > next_line:
+                next_line = running_time() + _PROGRESS_S
+                gigabytes = sum(sizes[item] for item in results) / 1e9, sum(sizes.values()) / 1e9
+                logger.info("kvledger: has read %.1f of %.1f GB of the checkpoint, to identify it once", *gigabytes)
+    return results
 
 
 def _wanted(region: Region) -> int:
@@ -135,16 +164,19 @@ def _wanted(region: Region) -> int:
     return max(3, strides if region.label == "file" else min(TENSOR_SAMPLES, strides))
 
 
-def _region_digest(fd: int, region: Region, whole: bool, share: float) -> bytes:
+def _region_digest(region: Region, whole: bool, share: float) -> bytes:
     digest = hashlib.sha256(f"{region.label}:{region.size};".encode())
     samples = max(3, int(_wanted(region) * share))
-    if whole or region.size <= samples * SAMPLE_BYTES:
-        for at in range(0, region.size, _PIECE):
-            digest.update(os.pread(fd, min(_PIECE, region.size - at), region.start + at))
-    else:
-        for i in range(samples):
-            at = (region.size - SAMPLE_BYTES) * i // (samples - 1)
-            digest.update(os.pread(fd, SAMPLE_BYTES, region.start + at))
+    with region.path.open("rb", buffering=0) as file:
+        fd = file.fileno()
+        if whole or region.size <= samples * SAMPLE_BYTES:
+            for at in range(0, region.size, _PIECE):
+                digest.update(os.pread(fd, min(_PIECE, region.size - at), region.start + at))
+        else:
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)  # no read-ahead of 128 KiB around 4 KiB
+            for i in range(samples):
+                at = (region.size - SAMPLE_BYTES) * i // (samples - 1)
+                digest.update(os.pread(fd, SAMPLE_BYTES, region.start + at))
     return digest.digest()
 
 

@@ -43,7 +43,7 @@ class Context:
         self.faults = faults = Faults("scheduler")
         self.writes_back = writes_back(self.settings, self.plan, self.engine.facts)
         self.options = Options(faults)
-        self.adapters = Adapters()
+        self.adapters = Adapters(full=self.settings.weights_digest == "full")
         media = None if self.settings.trust_media_names else Media(faults)
         if self.engine.facts.numbers_media:
             media = NumberedMedia(faults)

@@ -5,7 +5,8 @@ The *epoch* is the part of each key that changes then, so that the KV of differe
 A reset or a call to the ranks only raises a doubt. The next request or forward decides, by the first rule that applies:
 
 - With `training_run`, a version that came after a reset and after the last write names the weights (contract G16).
-- New weights, or an adapter that a call has written, are an *update*. If all weights can be read, their content names the epoch.
+- New weights, or an adapter that a call has written, are an *update*. If all weights can be read, their content names the epoch,
+  together with any unknown code that has run beside the updates.
 - A model that reads as before keeps its epoch, unless unknown code has run, or a bare reset asks to forget the stored objects.
 - Otherwise the engine is isolated: it gets a private epoch, which no other engine has.
 
@@ -21,6 +22,7 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
+from kvledger.identity.rank_calls import Callers
 from kvledger.identity.ranks import Content, Ranks
 from kvledger.keys import fingerprint
 from kvledger.protocol import Ledger
@@ -63,7 +65,7 @@ class Doubt(enum.IntEnum):
 
     NONE = enum.auto()
     HINT = enum.auto()
-    """vLLM has reset only its own cache, or has woken up. A trainer in the engine's process leaves no other sign."""
+    """vLLM has reset only its own cache, has woken up, or was idle inside a program, which leaves no other sign."""
     RESET = enum.auto()
     """A *bare* reset of the connector, which belongs to no pause and to no call."""
     UPDATE = enum.auto()
@@ -95,6 +97,7 @@ class Epochs:
         """Whether the engine is isolated: no other engine has its epoch."""
         self.trusts_siblings = True
         """Whether the KV that another connector loads counts as KV of this epoch's weights."""
+        self.callers = Callers()
         self._told_version = told_version
         self._run = run
         self._fixed = fixed
@@ -160,7 +163,7 @@ class Epochs:
             self._doubt = Doubt.ADAPTER
 
     def hint(self, *, at_once: bool = False) -> None:
-        """`ResetSparesConnector`: vLLM has reset only its own cache. With `at_once`, compare the weights now (`ServerResets`)."""
+        """`ResetSparesConnector` or `IdleWrite`. With `at_once`, compare the weights now (`ServerResets`)."""
         if self._fixed or self.is_in_doubt:
             return
         if not (at_once and self._is_equal(self._read())):
@@ -292,12 +295,18 @@ class Epochs:
 
     def _share_by_content(self, content: Content) -> None:
         # Whatever has isolated the engine may still be there, so it stays away from the engines that nobody has touched.
-        is_start = content == self._ranks.at_start and not self._was_alone
-        digests = [content.parameters, content.others]
-        self._name = "" if is_start else fingerprint({"run": self._run, "content": digests})
+        if not self._unknown_calls:
+            self.callers.written_otherwise()
+        calls = self.callers.beside_updates()
+        is_start = content == self._ranks.at_start and not self._was_alone and not calls
+        facts = {"run": self._run, "content": [content.parameters, content.others]}
+        self._name = "" if is_start else fingerprint(facts | ({"calls": calls} if calls else {}))
         self.alone = False
         self.trusts_siblings = False  # a prefill engine may get the update earlier, later or never
-        logger.info("kvledger: the weights have changed; this engine shares with those that have %s", content)
+        history = f", and whose ranks have run the calls {', '.join(calls)}" if calls else ""
+        logger.info(
+            "kvledger: the weights have changed; this engine shares with those that have %s%s", content, history
+        )
 
     def _isolate(self, *, is_cache_empty: bool) -> None:
         self._name = secrets.token_hex(4)

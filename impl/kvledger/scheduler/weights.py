@@ -35,6 +35,7 @@ class Weights:
         self._grades = context.confirmed.marks.weights
         self._drop_lookups = drop_lookups
         self._not_empty: set[str] = set()
+        self._requests: set[str] = set()
         self.start(Ranks(engine), engine.facts.adapters if engine.has_core else None)
 
     def start(self, ranks: Ranks, lora: "LoRAConfig | None") -> None:
@@ -57,7 +58,24 @@ class Weights:
     def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
         """The next epoch, if the keys change. Call this before a request uses the store, and before a forward."""
         self.compare_adapters()
-        return self.epochs.follow(ledger, admitting=admitting)
+        epoch = self.epochs.follow(ledger, admitting=admitting)
+        if self.ranks.new_patches or self._context.names.are_withheld:
+            self._follow_patches()
+        return epoch
+
+    def _follow_patches(self) -> None:
+        """Private keys are not enough for an engine with a new patch, which may treat each request differently."""
+        is_withheld = bool(self.ranks.new_patches) and not self._context.settings.weights_version
+        if is_withheld == self._context.names.are_withheld:
+            return
+        self._context.names.are_withheld = is_withheld
+        self._drop_lookups()
+        if is_withheld:
+            self._context.faults.record(
+                "foreign code",
+                f"{min(self.ranks.new_patches)}, so the engine neither saves nor loads KV while that code is there. If its "
+                "effect is the same for all requests, install it before the engine starts, and set weights_version",
+            )
 
     def _outdate(self) -> None:
         self._grades.outdate()
@@ -91,6 +109,8 @@ class Weights:
         self.ranks.called(name, arguments, worked=worked)
         if effect is not Effect.NONE:
             self.adapters.may_be_dropped()
+            if not self._context.settings.fixed_weights:
+                self.epochs.callers.called(name, arguments)
             tell = self.epochs.weights_written if effect is Effect.WRITES else self.epochs.unknown_call
             tell(f"the call {name}")
         elif name == "wake_up":
@@ -135,6 +155,9 @@ class Weights:
 
     def arrived(self, request: "Request") -> None:
         """vLLM has a new request, and has not yet looked into its cache."""
+        if self.ranks.is_in_process and not self._requests and not self._context.settings.fixed_weights:
+            self.hint()  # `IdleWrite`: the program may have changed the model, and plain vLLM needs no reset
+        self._requests.add(request.request_id)
         unhashed.separate(request, self._context.faults)
         if request.lora_request is not None:
             self.adapters.arrived(request)
@@ -153,5 +176,8 @@ class Weights:
 
     def finished(self, request: "Request") -> None:
         """vLLM computes nothing more for the request."""
+        self._requests.discard(request.request_id)
+        if self.ranks.is_in_process and not self._requests:
+            self.epochs.before_change()  # from now on, every change is the program's
         if request.lora_request is not None:
             self.adapters.ended(request)

@@ -233,7 +233,8 @@ class Settings:
         None,
         config_values.optional(config_values.text),
         "Your own name for the weights, which becomes part of the namespace. Set it if kvledger can identify the "
-        "weights neither by their files nor by a commit, as on S3. Change it whenever the weights change.",
+        "weights neither by their files nor by a commit, as on S3, or if [a plugin changes the model]"
+        "(docs/reference/sharing.md#plugins-and-patches). Change it whenever the weights or that plugin's effect change.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -250,8 +251,9 @@ class Settings:
         False,
         config_values.flag,
         "Your promise that nothing modifies the running engine's model. The engine then keeps its keys, without "
-        "rereading the weights, after a pause, a sleep, a cache reset or an unknown call to its ranks. Turn it on if "
-        "such calls [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights) or take too long.",
+        "rereading the weights, after a pause, a sleep, a cache reset, an unknown call to its ranks, or an idle time "
+        "inside a program. Turn it on if these [isolate the engine](docs/reference/sharing.md#a-pause-a-sleep-or-new-weights) "
+        "or take too long.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -273,10 +275,19 @@ class Settings:
         hits=Hits.KEPT,
     )
     weights_digest: Literal["sampled", "full"] = setting(
-        "sampled",
+        "full",
         config_values.choice("sampled", "full"),
-        "How kvledger fingerprints a checkpoint larger than 256 MiB: `sampled` reads samples of each tensor, and "
-        "`full` reads every byte once. Choose `full` if your checkpoints may differ in only a few values.",
+        "How kvledger [identifies a checkpoint](docs/reference/sharing.md#the-models-files): `full` reads every byte "
+        "once. If you set `full` yourself, that includes untouched downloads from the Hugging Face Hub. `sampled` reads "
+        "only samples of a checkpoint above 256 MiB, and so confuses checkpoints that differ in a few values.",
+        group=Group.SHARING,
+        hits=Hits.KEPT,
+    )
+    digest_dir: str | None = setting(
+        None,
+        config_values.optional(config_values.folder),
+        "The directory in which kvledger keeps the digests of checkpoints, so that a restart does not read them again. "
+        "The default is `$XDG_CACHE_HOME/kvledger`, or else `~/.cache/kvledger`.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -306,10 +317,10 @@ class Settings:
         hits=Hits.KEPT,
     )
     read_format_1: bool = setting(
-        True,
+        False,
         config_values.flag,
         "Lets the engine load objects in [format 1](docs/internals/formats.md), which it cannot verify, and save them "
-        "again with a checksum. Turn it off unless your store contains such objects. With `integrity: off`, it is "
+        "again with a checksum. Turn it on only if your store contains such objects. With `integrity: off`, it is "
         "always on.",
         group=Group.TRANSFERS,
         hits=Hits.KEPT,

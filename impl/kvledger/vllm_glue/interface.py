@@ -17,10 +17,13 @@ NEEDED: Mapping[str, str] = {
         bind_kv_cache_manager bind_gpu_block_pool on_new_request get_num_new_matched_tokens update_state_after_alloc
         build_connector_meta update_connector_output request_finished register_finished_partial_tail has_pending_block_frees
         has_pending_push_work reset_cache register_kv_caches bind_connector_metadata start_load_kv wait_for_save get_finished
-        get_transfer_results/2 get_block_ids_with_load_errors build_connector_worker_meta take_events shutdown""",
+        get_transfer_results/2 get_block_ids_with_load_errors build_connector_worker_meta take_events shutdown
+        __init__>_kv_cache_config""",
     f"{_CONNECTORS}.base:SupportsHMA": "request_finished_all_groups",
     f"{_CONNECTORS}.base:KVConnectorTransferResults": "failed_recving",
-    f"{_CONNECTORS}.metrics": "KVConnectorPromMetrics KVConnectorStats",
+    f"{_CONNECTORS}.metrics": "KVConnectorStats",
+    f"{_CONNECTORS}.metrics:KVConnectorPromMetrics": "_labelnames _gauge_cls _counter_cls _histogram_cls",
+    f"{_CONNECTORS}.metrics:KVConnectorProm": "_gauge_cls _counter_cls _histogram_cls",
     "vllm.config": "get_current_vllm_config_or_none/0",
     "vllm.config:VllmConfig": "max_concurrent_batches max_in_flight_tokens num_prefill_lookahead_tokens",
     "vllm.config:KVTransferConfig": "engine_id",
@@ -30,15 +33,19 @@ NEEDED: Mapping[str, str] = {
         architecture model_class_overrides quantization_config model_weights multimodal_config is_hybrid is_attention_free use_mla
         get_sliding_window/1 enable_cumem_allocator __post_init__>original_max_model_len get_and_verify_max_len/2
         get_total_num_kv_heads/1 get_total_num_hidden_layers/1 is_moe is_encoder_decoder pooler_config
-        is_prefix_caching_supported""",
+        is_prefix_caching_supported __post_init__>_hf_config_revision code_revision tokenizer_revision
+        using_transformers_backend/1 try_get_generation_config/1""",
+    "vllm.transformers_utils.repo_utils": "get_hf_file_to_dict/3",
+    "vllm.transformers_utils.utils": "convert_model_repo_to_path/1",
     "vllm.config:SchedulerConfig": "enable_chunked_prefill",
     "vllm.config:CompilationConfig": "static_forward_context",
     "vllm.config.model_arch:ModelArchitectureConfig": "per_layer_overrides total_num_attention_heads __getitem__/2",
     "vllm.config:MultiModalConfig": """
-        mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype mm_processor_cache_gb""",
+        mm_processor_kwargs video_pruning_rate video_pruning_method mm_encoder_attn_dtype mm_processor_cache_gb
+        language_model_only limit_per_prompt get_limit_per_prompt/2""",
     "vllm.config:LoRAConfig": "lora_dtype target_modules enable_mixed_moe_lora_format",
     "vllm.config:ParallelConfig": "enable_eplb data_parallel_size data_parallel_index rank",
-    "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL VLLM_BATCH_INVARIANT",
+    "vllm.envs": "VLLM_USE_RUST_FRONTEND VLLM_LOG_STATS_INTERVAL VLLM_BATCH_INVARIANT VLLM_USE_MODELSCOPE environment_variables",
     "vllm.device_allocator:AllocationData": "handle tag is_asleep",
     "vllm.distributed.parallel_state": "get_pcp_group/0 get_pp_group/0 get_tensor_model_parallel_rank/0",
     "vllm.distributed.kv_events": "MEDIUM_CPU",
@@ -69,6 +76,8 @@ NEEDED: Mapping[str, str] = {
         num_blocks kv_cache_groups kv_cache_tensors kv_cache_layout hash_block_size cache_hit_alignment_tokens kv_tp_replicas""",
     "vllm.v1.metrics.cache_hit_source:CacheHitSource": "HOST DISK",
     "vllm.v1.metrics.stats:PrefixCacheStats": "hits preempted_hits",
+    "vllm.v1.outputs": "AsyncModelRunnerOutput",
+    "vllm.v1.outputs:ModelRunnerOutput": "num_nans_in_logits",
     "vllm.v1.outputs:KVConnectorOutput": """
         kv_connector_worker_meta kv_connector_stats finished_recving failed_recving invalid_block_ids""",
     "vllm.v1.request:Request": """
@@ -84,24 +93,28 @@ REACHED: Mapping[str, str] = {
     "vllm.v1.engine.core:EngineCore": """
         get_weight_version/1 __init__>get_scheduler_cls add_lora>model_executor remove_lora>model_executor
         collective_rpc>model_executor step>update_from_output step_with_batch_queue>update_from_output is_scheduler_paused/1
-        reset_prefix_cache/2 reset_prefix_cache(reset_running_requests) __init__>batch_queue""",
-    "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop _process_engine_step/1",
+        reset_prefix_cache/2 reset_prefix_cache(reset_running_requests) __init__>batch_queue _idle_state_callbacks""",
+    "vllm.v1.engine.core:EngineCoreProc": "run_busy_loop _process_engine_step/1 input_queue output_queue",
     "vllm.v1.core.sched.interface:PauseState": "PAUSED_ALL",
     "vllm.v1.core.sched.scheduler:Scheduler": """
         __init__>create_connector add_request>on_new_request reset_prefix_cache>kv_cache_manager
         __init__>bind_kv_cache_manager update_from_output/3 has_unfinished_requests/1 encoder_cache_manager
         pause_state set_pause_state/2 running max_num_running_reqs num_waiting_for_streaming_input schedule>allocate_slots
-        update_from_output(scheduler_output)""",
+        update_from_output(scheduler_output,model_runner_output)""",
     "vllm.v1.core.encoder_cache_manager:EncoderCacheManager": "cached",
     "vllm.v1.core.block_pool:BlockPool": """
         get_new_blocks/2 cache_full_blocks/7 cache_partial_block/6 move_block_hashes/3
         cache_full_blocks(request,blocks,num_cached_blocks,num_full_blocks,block_size)
-        cache_partial_block(request,block,num_tokens) move_block_hashes(src_block,dst_block)""",
+        cache_partial_block(request,block,num_tokens) move_block_hashes(src_block,dst_block)
+        free_block_queue free_blocks(ordered_blocks)""",
+    "vllm.v1.core.kv_cache_utils:FreeKVCacheBlockQueue": "remove/2 append_n/2",
     "vllm.v1.executor.abstract:Executor": """
         collective_rpc/5 collective_rpc(method,timeout,args,kwargs) add_lora>collective_rpc remove_lora>collective_rpc
         sleeping_tags""",
     "vllm.v1.core.kv_cache_manager:KVCacheManager": "reset_prefix_cache>reset_prefix_cache allocate_slots(request)",
-    "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph",
+    "vllm.config:VllmConfig": "instance_id __post_init__>requires_piecewise_for_cudagraph _verify_kv_transfer_compat",
+    "vllm.plugins": "plugins_loaded",
+    "vllm.v1.worker.worker_base:WorkerWrapperBase": "init_device/1",
     "vllm.config:LoRAConfig": "max_cpu_loras max_loras",
     "vllm.lora.request:LoRARequest": "lora_int_id load_inplace",
     "vllm.v1.metrics.stats:PrefillStats": "num_prompt_tokens num_cached_tokens num_local_cached_tokens set/4",
@@ -112,6 +125,12 @@ REACHED: Mapping[str, str] = {
 
 `f(a,b)`: these are the first parameters of the method `f`. A wrapper reads them, and vLLM may pass them by place or by name.
 """
+
+IN_RANKS: Mapping[str, str] = {
+    "vllm.model_executor.model_loader": "_LOAD_FORMAT_TO_MODEL_LOADER",
+    "vllm.model_executor.model_loader:DefaultModelLoader": "_prepare_weights(model_name_or_path,subfolder)",
+}
+"""The ranks check these before they load a model. Other processes need not import the loaders."""
 
 FOR_WRITE_BACK: Mapping[str, str] = {
     "vllm.v1.core.block_pool:BlockPool": "free_block_queue touch(blocks)",
@@ -127,6 +146,14 @@ def check_names(needed: Mapping[str, str] = NEEDED) -> None:
     check_vllm(vllm.__version__, warns=False)  # every process comes here, so the connector's start warns
     wanted = [*needed.items(), *REACHED.items(), *newer_names(vllm.__version__)]
     if missing := _all_missing(wanted):
+        raise unusable_vllm(vllm.__version__, f"it lacks {missing}")
+
+
+def check_rank_names() -> None:
+    """Raise ConfigError if the installed vLLM lacks a name that only ranks need."""
+    import vllm
+
+    if missing := _all_missing(IN_RANKS.items()):
         raise unusable_vllm(vllm.__version__, f"it lacks {missing}")
 
 
@@ -153,7 +180,7 @@ def _missing(path: str, names: list[str]) -> Iterator[str]:
     except (ImportError, AttributeError):
         yield path
         return
-    known = {*dir(owner), *getattr(owner, "__dataclass_fields__", ()), *getattr(owner, "__members__", ())}
+    known = {*dir(owner), *vars(owner), *getattr(owner, "__dataclass_fields__", ()), *getattr(owner, "__members__", ())}
     if inspect.isfunction(owner.__init__):  # attributes of instances: a class has only the code that sets them
         known.update(inspect.unwrap(owner.__init__).__code__.co_names)
     for wanted in names:

@@ -15,7 +15,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.scheduler.epochs import Epochs
 
 RESETS = {"Reset", "RemoteReset", "Pause", "ResetRefused"}
-HINTS = {"ResetSparesConnector", "ServerResets"}
+HINTS = {"ResetSparesConnector", "ServerResets", "IdleWrite"}
 REQUESTS = {"Request", "BlindRequest", "Step"}
 
 

@@ -48,7 +48,7 @@ SETTINGS = {
     "shared_load_wait_s": (0.1, [0]),
     "hit_wait_s": (0.4, [0, 3600, 3600, 3600]),  # with an hour, a wait that only its limit would end is a finding
     "max_prefetch_bytes": (0.2, [0, "256KiB", "8MiB"]),
-    "read_format_1": (0.1, [False]),
+    "read_format_1": (0.1, [True]),
     "min_load_tokens": (0.1, [40, 500]),
     "cache_prefix": (0.1, ["team"]),
     "tenant_id": (0.1, ["team"]),
@@ -522,6 +522,7 @@ def writes(draw: st.DrawFn, setup: Setup) -> str:
     calls = {f"extension/{update}": 3, f"reload/{update}": 1, f"steer/{draw(between(1, 2))}": 1}
     if setup.in_program:
         calls[f"in process/{update}/{draw(RESETS)}"] = 2
+        calls[f"in process/{update}/none"] = 2
     return draw(weighted(calls))
 
 

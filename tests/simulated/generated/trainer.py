@@ -5,9 +5,9 @@ The calls may come in any order. The trainer adds only what vLLM or a setting de
 The trainer calls one engine or both, before a request or while that request waits, loads or computes. Most of these stories
 end with a turn that continues a cached conversation across an update. These calls are drawn:
 
-- Update: a worker extension or `reload_weights` writes, or the trainer writes within the ranks' process and then resets. The
-  update is a checkpoint, the start's weights, or equal weights. It may also change one bit, two rows or a scale of the last
-  rank, or fail halfway.
+- Update: a worker extension or `reload_weights` writes, or the trainer writes within the ranks' process. It then resets,
+  unless the engine is idle. The update is a checkpoint, the start's weights, or equal weights. It may also change one bit,
+  two rows or a scale of the last rank, or fail halfway.
 - Invisible change: a worker extension changes the marks, but no tensor. The trainer undoes that change before the next
   update.
 - Adapter: an adapter without files is added or replaced.
@@ -67,6 +67,7 @@ class Trainer:
     def _probe(self, kind: str) -> None:
         self.core.collective_rpc(f"{kind}_probe")
         if kind != "empty" and f"{kind}_probe" not in self._setup.settings.get("read_only_calls", ()):
+            self.account.called(f"{kind}_probe")
             self.account.unknown_call()
 
     def _steer(self, strength: str) -> None:
@@ -80,6 +81,7 @@ class Trainer:
             self._set_strength(0)
 
     def _set_strength(self, strength: int) -> None:
+        self.account.called("steer")
         self.core.collective_rpc("steer", args=(strength,))
         self._engine.runner.weights = self.core.weights()
         self.account.unknown_call()
@@ -87,22 +89,28 @@ class Trainer:
     # -- weights -----------------------------------------------------------
 
     def _reload(self, update: str) -> None:
+        self.account.called("vLLM")
         with self._writing():
             self.core.collective_rpc("reload_weights", args=(update,))
 
     def _extension(self, update: str) -> None:
+        self.account.called("write")
         self.account.has_run_unknown_code = True
         with self._writing():
             self.core.collective_rpc("write", args=(update,))
 
     def _in_process(self, update: str, reset: str) -> None:
-        """Only the reset tells of such a write. A reset that spares the connector needs `read_weights`."""
+        """Only a reset or an idle time tells of such a write. A reset that spares the connector needs `read_weights`."""
+        self.account.called("the program")
         with self._writing():
             for worker in self.core.workers:
                 with contextlib.suppress(BrokenUpdateError):
                     worker.write(update)
         may_spare = self._setup.settings.get("read_weights", True)
-        self._reset(reset if may_spare else "connector")
+        if reset == "none" and self._setup.reads_weights and not self._engine.scheduler.requests:
+            self.seen["trainers: writes without a reset"] += 1
+        else:
+            self._reset(reset if may_spare and reset != "none" else "connector")
         if self.account.has_unused_version:  # kvledger would trust that version
             self._version()
 
@@ -121,6 +129,7 @@ class Trainer:
             self._reload("equal")
         self._wake()
         self._end_steering()
+        self.account.called("put_adapter")
         before = self._engine.runner.weights
         self.core.collective_rpc("put_adapter", args=(TENSOR_ADAPTER, int(seed)))
         self._engine.runner.weights = self.core.weights()

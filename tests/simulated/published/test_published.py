@@ -35,6 +35,10 @@ def test_kvledger_starts_where_the_in_tree_connector_does(report):
     assert report["refusal"] is None
 
 
+def test_vllms_own_layers_and_libraries_are_no_foreign_code(report):
+    assert report["foreign_code"] == []
+
+
 def test_the_reference_is_a_right_hit_in_vllms_own_cache(report):
     own = report["own_hit"]
     assert not own["loaded"]

@@ -8,6 +8,7 @@ import random
 import tempfile
 from collections import defaultdict
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -20,6 +21,7 @@ from kvledger.cache.shared_heads import share_heads
 from kvledger.cli.stored import sizes
 from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
+from kvledger.identity.foreign_code import foreign_code
 from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import is_note, parse_key
 from kvledger.local_store.attachment import show_local_store
@@ -48,7 +50,7 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
             return report | {"refusal": str(error)}
         if cause := child_of(engine.scheduler.connector).snapshot().get("without_store"):
             return report | {"refusal": cause}
-        return report | _description(model) | _converse(model, engine, objects)
+        return report | _description(model) | {"foreign_code": _foreign_code(model)} | _converse(model, engine, objects)
 
 
 def store_a_prompt(deployment: Deployment, config: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -151,6 +153,16 @@ def _description(model: Model) -> dict[str, Any]:
         "state_types": sorted({str(dtype) for spec in specs for dtype in getattr(spec, "dtypes", ())}),
         "linear_scales": any(getattr(getattr(layer, "impl", None), "nvfp4_fa2", False) for layer in layers),
     }
+
+
+def _foreign_code(model: Model) -> list[str]:
+    """What would make the engine leave the store, or change its namespace."""
+    served, *draft = model.modules
+    worker = SimpleNamespace(
+        vllm_config=model.config, get_model=lambda: served, get_draft_model=lambda: next(iter(draft), None)
+    )
+    found = foreign_code(worker)
+    return sorted([*map(str, found.patches), *(place for place, _ in found.counted)])
 
 
 def _nan_checks(model: Model) -> list[tuple[str, bool]]:

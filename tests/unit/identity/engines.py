@@ -1,6 +1,8 @@
 """Small model folders, and vLLM's own configuration of engines that would serve them: no device, no process."""
 
+import hashlib
 import json
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,7 @@ from vllm.utils.torch_utils import kv_cache_dtype_str_to_dtype
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from kvledger.cache.plan import plan_groups
+from kvledger.identity import digest_cache
 from kvledger.identity.namespace import namespace_facts
 from kvledger.keys import Heads
 from kvledger.settings.loading import load_settings
@@ -57,15 +60,19 @@ def make_model(
     return folder
 
 
-def make_snapshot(cache: Path, commit: str, *, name: str = "org/tiny") -> Path:
-    """The Hub's local cache after a download: blobs, links to them, and `main`."""
+def make_snapshot(cache: Path, commit: str, *, name: str = "org/tiny", model: Path | None = None) -> Path:
+    """The Hub's local cache after a download of `model`: blobs under their hashes, links to them, and `main`."""
     home = cache / f"models--{name.replace('/', '--')}"
     snapshot = home / "snapshots" / commit
-    blobs = make_model(home / "blobs" / commit)
-    snapshot.mkdir(parents=True)
-    for blob in blobs.iterdir():
-        (snapshot / blob.name).symlink_to(blob)
-    (home / "refs").mkdir(exist_ok=True)
+    for folder in (snapshot, home / "blobs", home / "refs"):
+        folder.mkdir(parents=True, exist_ok=True)
+    for file in sorted((model or make_model(home / "upstream")).iterdir()):
+        data = file.read_bytes()
+        in_git = hashlib.sha1(b"blob %d\0" % len(data) + data, usedforsecurity=False)
+        blob = (hashlib.sha256(data) if file.suffix == ".safetensors" else in_git).hexdigest()
+        if not (home / "blobs" / blob).exists():
+            (home / "blobs" / blob).write_bytes(data)
+        (snapshot / file.name).symlink_to(f"../../blobs/{blob}")
     (home / "refs" / "main").write_text(commit)
     return snapshot
 
@@ -87,6 +94,18 @@ def make_adapter(folder: Path, *, scale: float = 1.0, alpha: int = 16, base: str
     return folder
 
 
+def engine_config(model: Path | str, **engine: Any) -> VllmConfig:
+    """vLLM's configuration of an engine that serves `model`."""
+    usual = {"dtype": "float32", "block_size": 32, "max_model_len": 64, "enforce_eager": True}
+    with (
+        # No model runs here. From 0.34 on, the runner for CPUs would refuse draft models.
+        mock.patch.object(VllmConfig, "_validate_model_runner", create=True),
+        # vLLM would inspect each new class of models in a new process, which imports all of vLLM again.
+        mock.patch("vllm.model_executor.models.registry._run_in_subprocess", lambda inspect: inspect()),
+    ):
+        return EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
+
+
 def engine_facts(
     model: Path | str,
     settings: Mapping[str, Any] | None = None,
@@ -95,14 +114,7 @@ def engine_facts(
     **engine: Any,
 ) -> dict[str, Any]:
     """The facts of an engine that serves `model`; `change` is what vLLM would have decided elsewhere than here."""
-    usual = {"dtype": "float32", "block_size": 32, "max_model_len": 64, "enforce_eager": True}
-    with (
-        # No model runs here. From 0.34 on, the runner for CPUs would refuse draft models.
-        mock.patch.object(VllmConfig, "_validate_model_runner", create=True),
-        # vLLM would inspect each new class of models in a new process, which imports all of vLLM again.
-        mock.patch("vllm.model_executor.models.registry._run_in_subprocess", lambda inspect: inspect()),
-    ):
-        config = EngineArgs(model=str(model), skip_tokenizer_init=True, **usual | engine).create_engine_config()
+    config = engine_config(model, **engine)
     group = Layer().group(
         LAYERS,
         block_size=config.cache_config.block_size,
@@ -115,3 +127,27 @@ def engine_facts(
     if change is not None:
         change(config, cache)
     return namespace_facts(config, cache, plan_groups(config, cache), load_settings(settings or {}, {}), heads)
+
+
+def counted_reads(monkeypatch: Any) -> list[int]:
+    """The sizes of the reads of weights from now on."""
+    reads: list[int] = []
+    pread, file_digest = os.pread, hashlib.file_digest
+
+    def counted(fd: int, size: int, offset: int) -> bytes:
+        reads.append(size)
+        return pread(fd, size, offset)
+
+    def counted_file(file: Any, digest: Any) -> Any:
+        if (size := os.fstat(file.fileno()).st_size) > 100_000:
+            reads.append(size)
+        return file_digest(file, digest)
+
+    monkeypatch.setattr(os, "pread", counted)
+    monkeypatch.setattr(hashlib, "file_digest", counted_file)
+    return reads
+
+
+def restart() -> None:
+    """Forget the digests that only this process knows."""
+    digest_cache._KNOWN.clear()

@@ -22,14 +22,14 @@ from vllm.config.cache import PrefixCachingHashAlgo
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core import kv_cache_utils
 
-from kvledger.identity.model import _release, model_facts
+from kvledger.identity.model import model_facts
 from kvledger.identity.namespace import build_keys, engine_facts, namespace_facts
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue.compat import CacheGroup, LayerKind
 from tests.support.plans import full, make_plan
-from tests.support.secret_files import FIRST
+from tests.support.secret_files import FIRST, write_secrets
 from tests.unit.identity.engines import make_model
 from tests.unit.refusals import refuses
 
@@ -282,14 +282,8 @@ def test_an_engine_that_stores_each_ranks_copy_has_other_keys():
     assert facts(settings={"store_copies_once": False}) == facts() | {"copies": "none"}
 
 
-def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets():
-    config, cache, plan, settings, _ = engine(settings={"secret_file": "/run/secret"})
+def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets(tmp_path):
+    config, cache, plan, settings, _ = engine(settings={"secret_file": write_secrets(tmp_path / "secret", FIRST)})
     plan = replace(plan, groups=(replace(plan.groups[0], replicas=2),))
     keys = build_keys(config, cache, plan, settings, secrets=(Secret(FIRST),))
     assert (keys.copies, keys.secrets) == (((1, 2),), (Secret(FIRST),))
-
-
-def test_a_package_without_a_known_release_is_logged_and_keeps_its_fact(caplog):
-    assert (_release("pytest"), caplog.text) == (".".join(pytest.__version__.split(".")[:2]), "")
-    assert _release("not-installed") == ""
-    assert "the release of not-installed is unknown" in caplog.text

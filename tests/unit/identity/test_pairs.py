@@ -12,15 +12,15 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
-from huggingface_hub import constants
 from safetensors.torch import save_file
 from vllm.config import MultiModalConfig
 from vllm.platforms import current_platform
 
-import kvledger.identity.model
+from kvledger.identity import checkpoints, versions, weights
 from kvledger.keys import Heads, fingerprint
 from tests.support.releases import Layer
 from tests.unit.identity.engines import (
@@ -70,10 +70,8 @@ SMALL_IMAGES = MultiModalConfig(mm_processor_kwargs={"max_pixels": 4096})
 
 
 @pytest.fixture
-def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def model(tmp_path: Path) -> Path:
     """A small model. The Hub's cache is the folder `hub` beside it."""
-    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
-    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     return make_model(tmp_path / "m")
 
 
@@ -203,6 +201,32 @@ def what_a_loader_is_told_to_read(m):
     return around(lambda: save_bytes(file, 1), m, load_format="tensorizer", model_loader_extra_config=told)
 
 
+def a_few_values_in_a_large_checkpoint(m):
+    make_model(m, weights={"w": torch.zeros(4 * 1024**2)})
+    with mock.patch.object(weights, "FULL_BELOW", 0):
+        return around(lambda: poke(m / "model.safetensors", 100_000, 1), m)
+
+
+def a_shard_that_only_the_streamer_reads(m):
+    (m / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"w": "model.safetensors"}}))
+    save_tensors(m / "more.safetensors", 1)
+    return around(lambda: save_tensors(m / "more.safetensors", 2), m, load_format="runai_streamer")
+
+
+def a_file_that_an_override_names(m):
+    overrides = {"quantization_config_file": str(m / "torchao.json")}
+    return edited("torchao.json", '{"bits": 4}', '{"bits": 8}', hf_overrides=overrides)(m)
+
+
+def the_tokenizer_of_engram_layers(m):
+    return edited("tokenizer.json", "{}", '{"a": 1}', change=assign(model__hf_config__engram_layer_ids=[1]))(m)
+
+
+def llama4_by_its_generation_config(m):
+    old, new = (json.dumps({"attn_temperature_tuning": value}) for value in (False, True))
+    return edited("generation_config.json", old, new, change=assign(model___architecture="Llama4ForCausalLM"))(m)
+
+
 def a_file_put_into_a_snapshot(m):
     snapshot = make_snapshot(m.parent / "hub", COMMIT_A)
     save_tensors(m / "other", 1)
@@ -293,14 +317,26 @@ DIFFERENT: dict[str, Pair] = {
     "config: of another folder": configuration_of_another_folder,
     "config: quantisation beside it": edited("quantize_config.json", '{"group_size": 128}', '{"group_size": 64}'),
     "config: code beside it": edited("modeling_tiny.py", "SCALE = 1", "SCALE = 2", trust_remote_code=True),
+    "config: revision of the code": started(
+        {"trust_remote_code": True, "code_revision": COMMIT_A}, code_revision=COMMIT_B
+    ),
+    "config: spare quantisation": edited(
+        "quantization_config.json", "1", "2", change=assign(model__quantization="inc")
+    ),
+    "config: a file that an override names": a_file_that_an_override_names,
+    "config: the tokenizer of Engram layers": the_tokenizer_of_engram_layers,
+    "config: the mask of a draft": edited("mask_embedding.pt", "1", "2"),
+    "by_length: Llama 4's generation_config.json": llama4_by_its_generation_config,
     "by_length: long factors": lambda m: started(max_model_len=256)(make_model(m, config=LONG)),
     "by_length: fitted to the memory": llama4_fitted_to_the_memory,
     "architecture: that of transformers": started(model_impl="transformers"),
     "quantization: while loading": decided(model__quantization="fp8"),
     "dtype: of the model, not of the cache": decided(model__dtype=torch.bfloat16),
-    "releases: of the engine": patched(kvledger.identity.model, "_release", lambda name: f"{name} of another day"),
+    "releases: of the engine": patched(versions, "_release", lambda name: f"{name} of another day"),
     "weights: layers in the middle": layers_in_the_middle,
     "weights: a part of a large tensor": a_mebibyte_in_a_large_tensor,
+    "weights: a few values of a large checkpoint": a_few_values_in_a_large_checkpoint,
+    "weights: a shard that only the streamer reads": a_shard_that_only_the_streamer_reads,
     "weights: two tensors swapped": two_tensors_swapped,
     "weights: same bits, other type": saved_again(weights={n: t.view(torch.int32) for n, t in tensors().items()}),
     "weights: metadata": saved_again(metadata={"format": "pt", "torchao": "int8"}),
@@ -399,11 +435,20 @@ def test_weights_that_nothing_identifies_are_refused(model: Path) -> None:
     assert engine_facts(model, {"weights_version": "1"})["weights"] == {"version": "1"}
 
 
+@pytest.mark.parametrize("load_format", ["ipc_cache", "modelexpress", "npcache"])
+def test_weights_from_a_copy_that_may_be_older_than_the_files_need_a_version_or_a_commit(model, load_format):
+    change = assign(load__load_format=load_format)
+    with refuses("weights_version", None, naming=load_format):
+        engine_facts(model, change=change)
+    assert engine_facts(model, {"weights_version": "1"}, change=change)["weights"]["content"]
+    assert engine_facts(make_snapshot(model.parent / "hub", COMMIT_A), change=change)["weights"]["commit"] == COMMIT_A
+
+
 def test_weights_that_cannot_be_read_are_refused_with_the_file(model, monkeypatch):
     def forbidden(files, **_):  # root may read everything
         raise PermissionError(13, "Permission denied", str(files[0]))
 
-    monkeypatch.setattr(kvledger.identity.model, "weights_digest", forbidden)
+    monkeypatch.setattr(checkpoints, "weights_digest", forbidden)
     with refuses("model", naming="model.safetensors"):
         engine_facts(model)
 

@@ -18,7 +18,7 @@ from vllm import envs
 from vllm.config.cache import CacheDType
 
 from kvledger.cache import layout_choice
-from kvledger.identity import formats, model, namespace, vllm_fields, vllm_variables
+from kvledger.identity import checkpoints, config_files, formats, model, namespace, vllm_fields, vllm_variables
 from kvledger.identity.rank_calls import HARMLESS_CALLS, WEIGHT_CALLS
 from kvledger.vllm_glue.compat import _NEWER_FACTS, KINDS
 from tests.support import vllm_source as source
@@ -37,7 +37,7 @@ def methods(*places):
 
 
 def rewritten_facts(root):
-    modules = (formats, model, namespace, layout_choice)
+    modules = (checkpoints, config_files, formats, model, namespace, layout_choice)
     code = "".join(Path(module.__file__).read_text(encoding="utf-8") for module in modules)
     read = {*re.findall(r'[."](\w+)', code), *(name for _, name, _ in _NEWER_FACTS)}
     return source.written_in_ranks(root) & read

@@ -2,19 +2,22 @@
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 from safetensors.torch import save_file
 
 from kvledger.identity import digest_cache, weights
+from kvledger.identity.digest_cache import DigestCache
 from kvledger.identity.weights import served_files, weights_digest
-from tests.unit.identity.engines import poke, save_tensors, tensors
+from kvledger.secret import Secret
+from tests.support.secret_files import FIRST
+from tests.unit.identity.engines import counted_reads, poke, restart, save_tensors, tensors
 
 
-@pytest.fixture(autouse=True)
-def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+@pytest.fixture
+def cache(tmp_path: Path) -> Path:
     return tmp_path / "cache" / "kvledger"
 
 
@@ -35,34 +38,33 @@ def file(tmp_path: Path) -> Path:
 def test_a_sample_of_each_tensor_is_seen(file: Path) -> None:
     """The fault that was: samples at regular places in the file, and whole layers between them."""
     save_file(tensors(40), file)
-    seen = {weights_digest([file])}
+    seen = {weights_digest([file], full=False)}
     for i in range(40):
         every = tensors(40)
         every[f"model.layers.{i}.weight"] += 1
         save_file(every, file)
-        seen.add(weights_digest([file]))
+        seen.add(weights_digest([file], full=False))
     assert len(seen) == 41
 
 
 @pytest.mark.usefixtures("sampled")
 def test_a_row_of_changes_as_long_as_a_stride_is_seen(file: Path) -> None:
     save_file({"w": torch.zeros(4 * 1024**2)}, file)
-    before = weights_digest([file])
+    before = weights_digest([file], full=False)
     for at in range(1024, 15 * 1024**2, 1_234_567):
         poke(file, at, weights.STRIDE + weights.SAMPLE_BYTES)
-        assert weights_digest([file]) != before
+        assert weights_digest([file], full=False) != before
         save_file({"w": torch.zeros(4 * 1024**2)}, file)
 
 
 def test_samples_do_not_see_a_byte_between_them_and_full_does(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What `docs/reference/sharing.md` says is not seen."""
     save_file({"w": torch.zeros(4 * 1024**2)}, file)
-    whole = weights_digest([file])
+    whole = weights_digest([file], full=False)
     monkeypatch.setattr(weights, "FULL_BELOW", 0)
-    samples, full = weights_digest([file]), weights_digest([file], full=True)
+    samples, full = weights_digest([file], full=False), weights_digest([file])
     poke(file, 100_000, 1)
-    assert weights_digest([file]) == samples
-    assert weights_digest([file], full=True) != full
+    assert weights_digest([file], full=False) == samples
+    assert weights_digest([file]) != full
     assert full == whole
 
 
@@ -73,20 +75,7 @@ def test_a_byte_anywhere_in_a_torch_archive_is_seen_by_its_checksum(tmp_path: Pa
     torch.save({"w": big}, one)
     big[25_001] = 1.0
     torch.save({"w": big}, other)
-    assert weights_digest([one]) != weights_digest([other])
-
-
-def counted_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Sizes of the reads from now on."""
-    reads: list[int] = []
-    pread = os.pread
-
-    def counted(fd: int, size: int, offset: int) -> bytes:
-        reads.append(size)
-        return pread(fd, size, offset)
-
-    monkeypatch.setattr(os, "pread", counted)
-    return reads
+    assert weights_digest([one], full=False) != weights_digest([other], full=False)
 
 
 @pytest.mark.usefixtures("sampled")
@@ -94,7 +83,7 @@ def test_the_number_of_samples_is_bounded(file: Path, monkeypatch: pytest.Monkey
     monkeypatch.setattr(weights, "MAX_SAMPLES", 100)
     save_file({f"w{i}": torch.zeros(512 * 1024) for i in range(20)}, file)
     reads = counted_reads(monkeypatch)
-    weights_digest([file])
+    weights_digest([file], full=False)
     assert 60 <= len(reads) <= 100
 
 
@@ -103,60 +92,98 @@ def test_the_number_of_samples_is_bounded(file: Path, monkeypatch: pytest.Monkey
 )
 def test_a_broken_file_counts_as_a_whole(content: bytes, file: Path) -> None:
     file.write_bytes(content)
-    before = weights_digest([file])
+    before = weights_digest([file], full=False)
     file.write_bytes(content + b"!")
-    assert weights_digest([file]) != before
+    assert weights_digest([file], full=False) != before
+
+
+def after_restart(file: Path, cache: DigestCache | None = None) -> str:
+    restart()
+    return weights_digest([file], cache=cache or DigestCache())
 
 
 def test_a_cached_digest_is_used_until_a_file_changes(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    first = weights_digest([file], full=True)
+    first = after_restart(file)
     reads = counted_reads(monkeypatch)
-    assert weights_digest([file], full=True) == first
-    assert not reads
-    save_tensors(file, 1)
-    assert weights_digest([file], full=True) != first
-    assert reads
-    assert list(cache.glob("*.json"))
+    assert (after_restart(file), reads) == (first, [])
+    times = file.stat()
+    poke(file, 100_000, 1)
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))  # as `cp -p` and `rsync --inplace` do
+    assert after_restart(file) != first
+    assert len(list(cache.glob("*.digest"))) == 1
+
+
+def test_a_cached_digest_outlives_a_new_mount_of_its_volume(file, monkeypatch):
+    """Each pod mounts a network volume under another device number."""
+    after_restart(file)
+    reads, stat = counted_reads(monkeypatch), Path.stat
+
+    def remounted(path, **options):
+        found = stat(path, **options)
+        fields = {name: getattr(found, name) for name in dir(found) if name.startswith("st_")}
+        return SimpleNamespace(**fields | {"st_dev": found.st_dev + 1})
+
+    monkeypatch.setattr(Path, "stat", remounted)
+    after_restart(file)
+    assert reads == []
+
+
+def test_a_file_that_changes_while_it_is_read_leaves_no_digest(file, cache):
+    assert DigestCache().digest("full", [file], lambda: poke(file, 100_000, 1) or "mixed") == "mixed"
+    assert after_restart(file) == weights_digest([file])
 
 
 def test_a_damaged_cached_digest_is_made_anew(file: Path, cache: Path) -> None:
-    first = weights_digest([file], full=True)
-    (kept_file,) = cache.glob("*.json")
-    for damage in ("", "[]", "{}", '{"state": 1}'):
-        kept_file.write_text(damage)
-        assert weights_digest([file], full=True) == first
+    first = after_restart(file)
+    (kept_file,) = cache.glob("*.digest")
+    for damage in (b"", b"\xff", b"a b", kept_file.read_bytes().replace(first.encode(), b"0" * 32)):
+        kept_file.write_bytes(damage)
+        assert after_restart(file) == first
 
 
-def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(
-    file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(file))  # not a folder
-    assert weights_digest([file], full=True) == weights_digest([file])
-    assert len(caplog.records) == 1
+def test_nobody_without_the_secret_can_forge_a_cached_digest(file, tmp_path):
+    sealed, open_to_all = DigestCache(str(tmp_path / "a"), Secret(FIRST)), DigestCache(str(tmp_path / "b"))
+    first = after_restart(file, sealed)
+    open_to_all.digest("full", [file], lambda: "forged")
+    assert after_restart(file, open_to_all) == "forged"
+    next((tmp_path / "b").glob("*.digest")).replace(next((tmp_path / "a").glob("*.digest")))
+    assert after_restart(file, sealed) == first
 
 
-def test_a_user_without_a_home_folder_loses_only_the_keeping(file, monkeypatch, caplog):
-    """As in a container that runs with a user id which /etc/passwd does not list."""
-    for name in ("XDG_CACHE_HOME", "HOME"):
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("os.getuid", lambda: 2_000_000_123)
-    assert weights_digest([file], full=True) == weights_digest([file])
-    assert ["XDG_CACHE_HOME" in line for line in caplog.messages] == [True]
+@pytest.mark.parametrize("home", ["a file", "none"])
+def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(home, file, monkeypatch, caplog):
+    """A container may run with a user id which /etc/passwd does not list."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(file))
+    if home == "none":
+        for name in ("XDG_CACHE_HOME", "HOME"):
+            monkeypatch.delenv(name, raising=False)
+        monkeypatch.setattr("os.getuid", lambda: 2_000_000_123)
+    assert after_restart(file) == weights_digest([file])
+    reads = counted_reads(monkeypatch)
+    weights_digest([file], cache=DigestCache())
+    assert (reads, ["digest_dir" in line for line in caplog.messages]) == ([], [True])
 
 
 def test_a_folder_whose_name_is_not_utf_8_has_a_cached_digest(tmp_path, file, cache):
     (folder := tmp_path / os.fsdecode(b"mod\xe8le")).mkdir()
     moved = file.rename(folder / file.name)
-    assert weights_digest([moved], full=True) == weights_digest([moved])
-    assert list(cache.glob("*.json"))
+    assert after_restart(moved) == weights_digest([moved])
+    assert list(cache.glob("*.digest"))
 
 
 def test_waiting_for_another_reader_has_a_bound(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest_cache, "LOCK_WAIT_S", 0.0)
-    first = weights_digest([file], full=True)
+    first = after_restart(file)
     (lock,) = cache.glob("*.lock")
     with digest_cache._locked(lock):
-        assert weights_digest([file], full=True) == first
+        assert after_restart(file) == first
+
+
+def test_a_long_reading_shows_its_progress(monkeypatch, caplog):
+    monkeypatch.setattr(weights, "_PROGRESS_S", 0.0)
+    caplog.set_level("INFO", "kvledger")
+    assert weights.in_parallel(str.upper, {"a": 10**9, "b": 2 * 10**9}) == {"a": "A", "b": "B"}
+    assert "3.0 of 3.0 GB" in caplog.messages[-1]
 
 
 @pytest.mark.parametrize(

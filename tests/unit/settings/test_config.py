@@ -78,7 +78,7 @@ def test_every_setting_can_come_from_the_environment() -> None:
     values = {bool: "0", int: "1GiB", float: "0.5", str: "x", tuple: "x", type(None): ""}
     special = {"protocol": "tcp", "mode": "embedded", "metadata_server": "P2PHANDSHAKE", "transfer_mode": "staged"}
     special |= {"master_server_address": "h:1", "max_batch_bytes": "1MB", "staging_bytes": "1MB"}
-    special |= {"weights_digest": "full", "integrity": "crc32c", "share_tp": "on", "master_http": "off"}
+    special |= {"weights_digest": "sampled", "integrity": "crc32c", "share_tp": "on", "master_http": "off"}
     special |= {"compression": "zstd", "secret_file": "/run/secret", "metrics_address": "h:2"}
     special |= {"write_policy": "write_back"}
     for name, default, _ in reference():

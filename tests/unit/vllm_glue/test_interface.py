@@ -1,11 +1,15 @@
 """The check at start, on the installed vLLM with one name or signature changed as a later release might."""
 
+import ast
 import inspect
+import re
 import runpy
+from pathlib import Path
 
 import pytest
 import vllm
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
+from vllm.model_executor.model_loader import DefaultModelLoader
 from vllm.v1.core.block_pool import BlockPool
 from vllm.v1.core.kv_cache_manager import KVCacheManager
 from vllm.v1.core.kv_cache_utils import FreeKVCacheBlockQueue
@@ -18,8 +22,9 @@ import kvledger.connector
 from kvledger.scheduler.write_policy import writes_back
 from kvledger.settings.config import Settings
 from kvledger.settings.releases import VLLM, text
+from kvledger.vllm_glue import interface
 from kvledger.vllm_glue.engine import Facts
-from kvledger.vllm_glue.interface import check_hooks, check_names
+from kvledger.vllm_glue.interface import check_hooks, check_names, check_rank_names
 from tests.support import plans
 from tests.support.releases import since
 from tests.unit.refusals import refuses
@@ -46,6 +51,57 @@ def test_a_missing_name_is_refused_with_a_release_that_works(monkeypatch, owner,
     for named in (name, f"<{text(VLLM[1])}"):
         with refuses("vllm", vllm.__version__, naming=named):
             start()
+
+
+def test_a_rank_checks_the_names_of_the_loader(monkeypatch):
+    check_rank_names()
+    monkeypatch.delattr(DefaultModelLoader, "_prepare_weights")
+    with refuses("vllm", naming="_prepare_weights"):
+        check_rank_names()
+
+
+def test_a_renamed_list_of_idle_callbacks_is_refused(monkeypatch):
+    code = EngineCore.__init__.__code__
+    renamed = tuple(name.replace("_idle_state_callbacks", "_idle_callbacks") for name in code.co_names)
+    monkeypatch.setattr(EngineCore.__init__, "__code__", code.replace(co_names=renamed))
+    with refuses("vllm", naming="EngineCore._idle_state_callbacks"):
+        start()
+
+
+NOT_IN_THE_TABLES = {
+    "watch_media checks them at startup, and warns": "_get_image_id_bytes _process_multimodal",
+    "PyTorch": """
+        _C _buffers _construct_storage_from_data_pointer _forward_hooks _forward_pre_hooks _global_forward_hooks
+        _global_forward_pre_hooks _is_amx_tile_supported _modules _non_persistent_buffers_set _parameters""",
+    "Transformers, if it has that name": "_commit_hash",
+    "Python": "_asdict _exit _fields _handle _make _replace _value_",
+    "kvledger's own mark on a log record": "_is_claimed",
+}
+
+
+def private_names_of_others():
+    """The names with an underscore that kvledger reads or imports, and that it defines nowhere."""
+    used, own = set(), set()
+    for file in Path(kvledger.__file__).parent.rglob("*.py"):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            match node:
+                case ast.Attribute(ast.Name("self" | "cls"), name, ast.Store()) | ast.Name(name, ast.Store()):
+                    own.add(name)
+                case ast.FunctionDef(name) | ast.ClassDef(name) | ast.AnnAssign(ast.Attribute(_, name)):
+                    own.add(name)
+                case ast.Attribute(_, name) | ast.Call(ast.Name("getattr" | "hasattr"), [_, ast.Constant(name), *_]):
+                    used.add(name)
+                case ast.ImportFrom(module, names) if module.startswith("vllm"):
+                    used.update(one.name for one in names)
+    return {name for name in used - own if re.match("_[a-zA-Z]", name)}
+
+
+def test_each_private_name_of_vllm_is_checked_at_startup():
+    tables = (interface.NEEDED, interface.REACHED, interface.IN_RANKS, NOT_IN_THE_TABLES)
+    known = set(re.findall(r"\w+", " ".join(names for table in tables for names in table.values())))
+    found = private_names_of_others()
+    assert "_idle_state_callbacks" in found
+    assert sorted(found - known) == [], "add these to a table of vllm_glue/interface.py"
 
 
 def test_a_field_that_requests_no_longer_have_is_refused(monkeypatch):

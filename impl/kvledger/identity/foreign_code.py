@@ -1,0 +1,369 @@
+"""Finds the code of other packages in what a rank runs. It comes in two kinds:
+
+- A *patch* is a hook, a replaced method of the model, or a replaced function that a forward calls. It may obey any state
+  of the process, and treat each request differently. So only the operator can name its effect.
+- A plugin's own classes, and replaced functions that only build or load the model, count by their code.
+"""
+
+# ruff: noqa: SLF001 - torch has no public view of hooks
+
+import dis
+import functools
+import hashlib
+import logging
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from kvledger.errors import UnsupportedError
+from kvledger.identity.config_files import digest_of, folders_of
+from kvledger.identity.model_content import ENGINE_PACKAGES, LAYER_CODE, origins, text_of
+from kvledger.keys import fingerprint
+
+logger = logging.getLogger(__name__)
+
+_TRUSTED = ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger", "kvledger_conformance"}
+_SHARED_CODE = (
+    "torch.nn.functional",
+    "vllm._custom_ops",
+    "vllm.kernels",
+    "vllm.model_executor.kernels",
+    "vllm.model_executor.layers",
+    "vllm.model_executor.model_loader",
+    "vllm.v1.attention",
+)
+"""Modules whose functions any model may call."""
+_AFTER_KV = re.compile(r"logits|sample")
+_BUILDS = re.compile(r"__init__|load|weights|^init_|^create_")
+_STEPS = re.compile(r"execute_model|load_model|forward|preprocess|prepare_inputs|embed|execute_mm")
+"""The methods of a worker and of its runner through which the model or its inputs pass."""
+_FUNCTIONS = (FunctionType, MethodType, functools.partial, type(functools.cache(len)), staticmethod, classmethod)
+_VALUES = (bool, int, float, str)
+_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+
+
+class Patch(NamedTuple):
+    package: str
+    place: str
+    """The class and method, or the module and function."""
+    code: str
+    only_builds: bool = False
+    """It runs while vLLM builds or loads a model, so it changes nothing later that a reading of the weights would miss."""
+
+    def __str__(self) -> str:
+        return f"code of {self.package} hooks or replaces {self.place}"
+
+
+class ForeignCode(NamedTuple):
+    """What one rank has found."""
+
+    patches: frozenset[Patch] = frozenset()
+    counted: frozenset[tuple[str, str]] = frozenset()
+    """The place and a digest of each other piece of code."""
+    values: frozenset[str] = frozenset()
+    """The numbers and texts on which the counted functions depend."""
+
+    @classmethod
+    def unknown(cls, cause: str) -> "ForeignCode":
+        return cls(frozenset({Patch("some package", f"a part of the model, for all that is known ({cause})", "")}))
+
+
+def code_facts(by_rank: Sequence[ForeignCode], weights_version: str | None) -> dict[str, str]:
+    """The fact `code`, if the engine has foreign code.
+
+    Raises:
+        UnsupportedError: the engine has a patch, and no `weights_version` that names its effect.
+    """
+    patches = sorted({patch for found in by_rank for patch in found.patches})
+    if patches and not weights_version:
+        remedy = (
+            f"{patches[0]}, and kvledger cannot tell what that does to the KV. If the effect is the same for all "
+            "requests, set weights_version to a name that changes whenever the effect does"
+        )
+        raise UnsupportedError("weights_version", None, remedy)
+    counted = sorted({piece for found in by_rank for piece in found.counted} | {(p.place, p.code) for p in patches})
+    if not counted:
+        return {}
+    places = ", ".join(sorted({place for place, _ in counted})[:5])
+    logger.info("kvledger: this engine shares KV only with engines that have the same foreign code in %s", places)
+    values = [] if weights_version else sorted({value for found in by_rank for value in found.values})
+    return {"code": fingerprint({"code": counted, "values": values})}
+
+
+def foreign_code(worker: Any) -> ForeignCode:
+    """Runs in a rank that has built its model. It never raises."""
+    if not hasattr(worker, "get_model"):
+        return ForeignCode()
+    try:
+        search = _Search(worker)
+        search.in_loader()
+        search.in_remote_code()
+    except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
+        return ForeignCode.unknown(f"the search has failed with {error!r:.200}")
+    return ForeignCode(frozenset(search.patches), frozenset(search.counted), frozenset(search.values))
+
+
+def running_patches(worker: Any) -> frozenset[Patch]:
+    """The patches that can act on the next forward. A trainer may replace the methods that load weights at any time."""
+    return frozenset(patch for patch in _Search(worker).patches if not patch.only_builds)
+
+
+class _Search:
+    """Its constructor searches all that a step runs: the model, its draft, the worker, and the functions that they call."""
+
+    def __init__(self, worker: Any) -> None:
+        from vllm.platforms import current_platform
+
+        self.patches: set[Patch] = set()
+        self.counted: set[tuple[str, str]] = set()
+        self.values: set[str] = set()
+        self._worker = worker
+        self._trusted = _TRUSTED | {_package(type(current_platform).__module__)}  # a platform is a part of the engine
+        self._classes: set[type] = set()
+        self._seen: set[int] = set()
+        self._called: set[str] = set()
+        """The names that the model's methods use, apart from those that build it."""
+        for hooks in (nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks):
+            self._in_hooks("the forward of every module", hooks.values())
+        self._callbacks: list[tuple[type, str, object]] = []
+        for model in (worker.get_model(), getattr(worker, "get_draft_model", lambda: None)()):
+            if isinstance(model, nn.Module):
+                self._in_object(model)
+        for owner in (worker, getattr(worker, "model_runner", None)):
+            self._in_steps(owner)
+        self._in_callbacks()
+        self._in_shared_code()
+
+    def _in_object(self, owner: object) -> None:
+        """A module, or one of its helpers, such as an attention backend or a quantization method."""
+        if id(owner) in self._seen:
+            return
+        self._seen.add(id(owner))
+        kind = type(owner)
+        if kind not in self._classes:
+            for base in kind.__mro__:
+                self._in_class(base)
+        attributes = getattr(owner, "__dict__", {})
+        if isinstance(owner, nn.Module):
+            hooks = [*owner._forward_pre_hooks.values(), *owner._forward_hooks.values()]
+            self._in_hooks(f"{kind.__qualname__}.forward", hooks)
+            for child in owner.children():
+                self._in_object(child)
+        for name in attributes.keys() - _OF_EVERY_MODULE:
+            value = attributes[name]
+            if callable(value) and _has_method(kind, name):
+                self._in_method(kind, name, value, is_strict=name == "forward")
+            elif isinstance(value, _FUNCTIONS):
+                self._callbacks.append((kind, name, value))
+            elif _is_helper(type(value)):  # type: ignore[arg-type]  # classes are hashable
+                self._in_object(value)
+
+    def _in_callbacks(self) -> None:
+        """A plugin's model may give its own function to a layer of vLLM, for example to choose experts."""
+        plugins = {_package(kind.__module__) for kind in self._classes} - ENGINE_PACKAGES
+        for kind, name, function in self._callbacks:
+            modules = {module for module, _ in origins(function) if _package(module) not in self._trusted}
+            if all(_package(module) in plugins for module in modules):
+                own = (module for module in modules if not _is_library(_package(module), "vllm"))
+                self.counted |= {(module, _digest(_source_of(module))) for module in own}
+            else:
+                self._in_method(kind, name, function)
+
+    def _in_class(self, kind: type) -> None:
+        if kind in self._classes or _package(kind.__module__) in sys.stdlib_module_names:
+            return
+        self._classes.add(kind)
+        methods = _methods_of(kind)
+        for name, method in methods.items():
+            self._in_method(kind, name, method)
+            if not _BUILDS.search(name):
+                self._called.update(used for function in _chain(method) for used in _names_in(function.__code__))
+        if _package(kind.__module__) not in _TRUSTED and not _is_library(_package(kind.__module__), "vllm"):
+            self._count(kind)
+
+    def _count(self, kind: type) -> None:
+        texts = [text for method in _methods_of(kind).values() for _, text in origins(method)]
+        self.counted.add((f"{kind.__module__}.{kind.__qualname__}", _digest(_source_of(kind.__module__), *texts)))
+
+    def _in_steps(self, owner: object) -> None:
+        for kind in type(owner).__mro__:
+            steps = {name: method for name, method in _methods_of(kind).items() if _STEPS.search(name)}
+            for name, method in steps.items():
+                self._in_method(kind, name, method)
+            if steps and _package(kind.__module__) not in self._trusted:
+                self._count(kind)
+        for name, value in getattr(owner, "__dict__", {}).items():
+            if _STEPS.search(name) and callable(value) and _has_method(type(owner), name):
+                self._in_method(type(owner), name, value)
+
+    def _in_hooks(self, place: str, hooks: Iterable[object]) -> None:
+        for hook in hooks:
+            for module, text in origins(hook):
+                if _package(module) not in self._trusted - sys.stdlib_module_names:
+                    self.patches.add(Patch(_package(module), place, _digest(text)))
+
+    def _in_method(self, kind: type, name: str, method: object, *, is_strict: bool = False) -> None:
+        if _AFTER_KV.search(name):
+            return
+        own = {_package(base.__module__) for base in kind.__mro__}
+        for module, text in origins(method):
+            package = _package(module)
+            if package not in own and self._is_foreign(package, None if is_strict else kind.__module__):
+                self.patches.add(
+                    Patch(package, f"{kind.__qualname__}.{name}", _digest(text), bool(_BUILDS.search(name)))
+                )
+
+    def _is_foreign(self, package: str, holder: str | None) -> bool:
+        """`holder` is the module in which the code was found. What it imports or decorates by itself is not foreign."""
+        if package in self._trusted or not package.isidentifier():  # compilers make code without a module
+            return False
+        return holder is None or not _is_library(package, holder)
+
+    def _in_shared_code(self) -> None:
+        """Searches the functions of the modules that the model's classes come from, or may call."""
+        homes = {kind.__module__ for kind in self._classes if _package(kind.__module__) in ENGINE_PACKAGES}
+        for home, module in list(sys.modules.items()):
+            if module is None or not (home in homes or home.startswith(_SHARED_CODE)):
+                continue
+            for name, function in list(vars(module).items()):
+                if type(function) in _FUNCTIONS and not _is_plain(function):
+                    self._in_function(home, name, function, is_called=name in self._called)
+
+    def in_loader(self) -> None:
+        from vllm.model_executor.model_loader import _LOAD_FORMAT_TO_MODEL_LOADER
+
+        for kind in _LOAD_FORMAT_TO_MODEL_LOADER[self._worker.vllm_config.load_config.load_format].__mro__:
+            if _package(kind.__module__) not in self._trusted:
+                self._count(kind)
+                continue
+            for name, method in _methods_of(kind).items():
+                if not (name == "load_weights" and _only_observes(method)):
+                    self._in_function(kind.__module__, f"{kind.__qualname__}.{name}", method, is_called=False)
+
+    def _in_function(self, home: str, name: str, function: object, *, is_called: bool) -> None:
+        for module, text in origins(function):
+            if self._is_foreign(_package(module), home):
+                if is_called:
+                    self.patches.add(Patch(_package(module), f"{home}.{name}", _digest(text)))
+                else:
+                    self.counted.add((name, _digest(_source_of(module), text)))
+                    self.values.update(value for one in _chain(function) for value in _values_of(one, module))
+
+    def in_remote_code(self) -> None:
+        """Transformers runs copies of a model's own code. They may come from another repository, and people edit them."""
+        model = self._worker.vllm_config.model_config
+        remote = [
+            k for k in (*self._classes, type(model.hf_config)) if k.__module__.startswith("transformers_modules.")
+        ]
+        functions = (
+            function for kind in remote for method in _methods_of(kind).values() for function in _chain(method)
+        )
+        files = {Path(function.__code__.co_filename) for function in functions}
+        homes = [home for home in folders_of(model) if home is not None] if remote else []
+        for folder in {file.parent for file in files if "transformers_modules" in file.parts}:
+            for copy in folder.glob("*.py"):
+                originals = [digest_of(home / copy.name) for home in homes if (home / copy.name).is_file()]
+                if copy.stat().st_size and (digest := digest_of(copy)) not in originals:
+                    self.counted.add((copy.name, digest))
+
+
+def _package(module: str) -> str:
+    return module.partition(".")[0]
+
+
+def _has_method(kind: type, name: str) -> bool:
+    return any(isinstance(vars(base).get(name), _FUNCTIONS) for base in kind.__mro__)
+
+
+def _methods_of(kind: type) -> dict[str, Any]:
+    """The methods that the class itself has. Libraries generate most special methods, and no forward depends on those."""
+    values = {name: value.fget if isinstance(value, property) else value for name, value in vars(kind).items()}
+    return {
+        name: value
+        for name, value in values.items()
+        if (isinstance(value, _FUNCTIONS) or (name.startswith("forward") and callable(value)))
+        and (not name.startswith("__") or name in ("__init__", "__call__"))
+    }
+
+
+@functools.cache
+def _is_helper(kind: type) -> bool:
+    """Other objects of the engine and its libraries are data, configurations and connections."""
+    package = _package(kind.__module__)
+    if issubclass(kind, nn.Module) or kind.__module__.startswith(LAYER_CODE):
+        return True
+    return package not in _TRUSTED and not issubclass(kind, (type, ModuleType)) and not _is_library(package, "vllm")
+
+
+def _is_plain(function: Any) -> bool:
+    """A quick answer for most functions: the engine has defined them, and they wrap nothing."""
+    return (
+        type(function) is FunctionType
+        and "__wrapped__" not in function.__dict__
+        and function.__globals__.get("__name__", "").startswith(("vllm.", "torch."))
+    )
+
+
+def _chain(function: Any) -> Iterator[Any]:
+    """The function and all that it wraps, as far as they have code."""
+    while function is not None:
+        if isinstance(function, (FunctionType, MethodType)) and hasattr(function, "__code__"):
+            yield function
+        function = function.func if isinstance(function, functools.partial) else getattr(function, "__wrapped__", None)
+
+
+def _names_in(code: CodeType) -> set[str]:
+    inner = (_names_in(value) for value in code.co_consts if isinstance(value, CodeType))
+    return set(code.co_names).union(*inner)
+
+
+def _values_of(function: Any, module: str) -> Iterator[str]:
+    """The plain values in the closure, defaults and globals of a function of this module, and the code of its helpers."""
+    if function.__globals__.get("__name__") != module:
+        return
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    named: Mapping[str, Any] = (
+        {name: function.__globals__.get(name) for name in _names_in(function.__code__)}
+        | {name: cell.cell_contents for name, cell in cells}
+        | {f"default {place}": value for place, value in enumerate(function.__defaults__ or ())}
+        | (function.__kwdefaults__ or {})
+    )
+    for name, value in named.items():
+        if isinstance(value, _VALUES):
+            yield f"{name}={value!r}"
+        elif isinstance(value, FunctionType) and value.__globals__ is function.__globals__:
+            yield f"{name}={_digest(text_of(value.__code__))}"
+
+
+def _only_observes(method: Any) -> bool:
+    """Whether a wrapper only passes its arguments on, as a timer does. It then never gets hold of the model."""
+    if not isinstance(method, FunctionType) or method.__code__.co_argcount or method.__code__.co_cellvars:
+        return False
+    loaded = [one.argval for one in dis.get_instructions(method) if one.opname.startswith("LOAD_FAST")]
+    return all(loaded.count(name) == 1 for name in method.__code__.co_varnames[:2])
+
+
+@functools.cache
+def _is_library(package: str, holder: str) -> bool:
+    """Whether vLLM, or the package of the module `holder`, imports this package in a module that has been loaded."""
+    if package == "__main__":
+        return False
+    statement = re.compile(rb"^[ \t]*(?:from|import) %s\b" % re.escape(package).encode(), re.MULTILINE)
+    importers = [name for name in list(sys.modules) if _package(name) in ("vllm", _package(holder))]
+    sources = (_source_of(name) for name in [holder, *importers])
+    return any(package.encode() in source and statement.search(source) for source in sources)
+
+
+def _source_of(module: str) -> bytes:
+    """A program's main file has much that changes from one run to the next, so only its functions count."""
+    file = vars(sys.modules[module]).get("__file__") if sys.modules.get(module) and module != "__main__" else None
+    return Path(file).read_bytes() if file and file.endswith(".py") and Path(file).is_file() else b""
+
+
+def _digest(*parts: str | bytes) -> str:
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
