@@ -301,7 +301,8 @@ def test_a_wrong_value_is_refused_by_its_name(name, value, named):
 def test_an_own_volume_replaces_the_shared_memory():
     volumes, mounts = [{"name": "shm", "emptyDir": {}}], [{"name": "shm", "mountPath": "/dev/shm/"}]
     manifests = render({"engines.volumes": volumes, "engines.volumeMounts": mounts})
-    assert (pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]) == (volumes, mounts)
+    found = pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]
+    assert [[one for one in some if one["name"] != "kvledger-digests"] for some in found] == [volumes, mounts]
 
 
 @pytest.mark.parametrize(
@@ -454,6 +455,42 @@ def test_engines_keep_their_folder_on_a_claim_and_leave_the_store_alone():
     assert volume["persistentVolumeClaim"] == {"claimName": "123"}
     assert (str(engines.disk_dir), engines.disk_size) == (mount["mountPath"], 1024 * GIB)
     assert pod(manifests, "owners") == pod(render(common), "owners")
+
+
+def volume_at(path, source, **mount):
+    return {
+        "engines.volumes": [{"name": "own", **source}],
+        "engines.volumeMounts": [{"name": "own", "mountPath": path, **mount}],
+    }
+
+
+CLAIM, LOCAL_MODEL = {"persistentVolumeClaim": {"claimName": "own"}}, {"engines.model": "/models/llama"}
+
+
+@pytest.mark.parametrize(
+    ("values", "kind"),
+    [
+        (LOCAL_MODEL | volume_at("/models", CLAIM), "persistentVolumeClaim"),
+        (LOCAL_MODEL | volume_at("/models/llama/", {"hostPath": {"path": "/m"}}), "hostPath"),
+        (
+            LOCAL_MODEL | volume_at("/models", CLAIM, readOnly=True) | {"engines.diskClaim": "kv"},
+            "persistentVolumeClaim",
+        ),
+        (volume_at("/ssd", {"hostPath": {"path": "/m"}}) | {"engines.settings": {"disk_dir": "/ssd/kv"}}, "hostPath"),
+        (LOCAL_MODEL | volume_at("/models", CLAIM, readOnly=True), "emptyDir"),
+        (LOCAL_MODEL | volume_at("/other", CLAIM), "emptyDir"),
+        ({"restricted": True}, "emptyDir"),
+    ],
+)
+def test_the_digests_of_checkpoints_lie_in_the_most_lasting_volume_that_an_engine_may_write(values, kind):
+    manifests = render(values)
+    validate(manifests)
+    folder = Path(settings(manifests, "engines").digest_dir)
+    [mount] = [
+        one for one in container(manifests, "engines")["volumeMounts"] if folder.is_relative_to(one["mountPath"])
+    ]
+    [volume] = [one for one in pod(manifests, "engines")["volumes"] if one["name"] == mount["name"]]
+    assert (kind in volume, mount.get("readOnly")) == (True, None)
 
 
 @pytest.mark.parametrize(

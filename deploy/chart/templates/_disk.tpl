@@ -72,3 +72,25 @@
 {{- define "kvledger.claimPath" -}}
 /var/cache/kvledger-claim
 {{- end }}
+
+{{/* A folder for the digests of checkpoints that outlives an engine's pod; nothing if it has no such volume. Takes its values.
+     Without these digests, each new pod reads all weights once more. */}}
+{{- define "kvledger.lastingDigests" -}}
+{{- $folder := "" }}
+{{- range list .model ((.settings).disk_dir | default "") }}
+  {{- $volume := include "kvledger.volumeOf" (dict "own" $ "folder" .) | fromJson }}
+  {{- $source := $volume.persistentVolumeClaim | default $volume.hostPath | default $volume.nfs }}
+  {{- $path := regexReplaceAll "^file:(//(localhost)?)?" (toString .) "" | clean }}
+  {{- range $.volumeMounts }}
+    {{- $holds := and (eq .name ($volume.name | default "")) (hasPrefix (print (clean .mountPath) "/") (print $path "/")) }}
+    {{- if and $holds $source (not $source.readOnly) (not .readOnly) }}{{ $folder = clean .mountPath }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- if .diskClaim }}{{ $folder = include "kvledger.claimPath" . }}{{ end }}
+{{- with $folder }}{{ . }}/.kvledger-digests{{ end }}
+{{- end }}
+
+{{/* Where other engines mount an emptyDir for these digests, which outlives a restart of the container. */}}
+{{- define "kvledger.digestsPath" -}}
+/var/cache/kvledger-digests
+{{- end }}

@@ -111,6 +111,7 @@ spec:
 {{- if and $shares $values.rdma.enabled }}{{ fail "sharedMemory works only with tcp; turn off sharedMemory or rdma.enabled" }}{{ end }}
 {{- $needsShm := true }}
 {{- range $own.volumeMounts }}{{ if eq (clean (.mountPath | default "")) "/dev/shm" }}{{ $needsShm = false }}{{ end }}{{ end }}
+{{- $needsDigests := and (eq .role "engines") (not (include "kvledger.lastingDigests" $values.engines)) }}
 {{- $hidesGpus := and (ne .role "engines") (not (contains "nvidia.com/" $resources)) }}
 {{- range $own.env }}{{ if eq .name "NVIDIA_VISIBLE_DEVICES" }}{{ $hidesGpus = false }}{{ end }}{{ end -}}
 selector:
@@ -164,6 +165,9 @@ template:
       {{- if $shares }}
       - {name: kvledger-socket, hostPath: {path: /run/kvledger/{{ .top.Release.Namespace }}, type: DirectoryOrCreate}}
       {{- end }}
+      {{- if $needsDigests }}
+      - {name: kvledger-digests, emptyDir: {}}
+      {{- end }}
       {{- with $own.diskClaim }}
       - {name: kvledger-disk, persistentVolumeClaim: {claimName: {{ quote . }}}}
       {{- end }}
@@ -206,6 +210,9 @@ template:
           {{- end }}
           {{- if $shares }}
           - {name: kvledger-socket, mountPath: /run/kvledger}
+          {{- end }}
+          {{- if $needsDigests }}
+          - {name: kvledger-digests, mountPath: {{ include "kvledger.digestsPath" . }}}
           {{- end }}
           {{- if $own.diskClaim }}
           - {name: kvledger-disk, mountPath: {{ include "kvledger.claimPath" . }}}
