@@ -40,7 +40,9 @@ def engines(options: Options, memory_gib: int, *arguments: str, **model_config: 
             if side == BASELINE:
                 commits.unpack(options.against or BASELINE_COMMIT, work)
             code = work if side == BASELINE else commits.ROOT
-            setup = systems.Setup(model, work, None, memory_gib, options.say, arguments, commits.variables(code))
+            # A benchmark may replace a function of vLLM, and kvledger then needs a name for that change.
+            variables = commits.variables(code) | {"KVLEDGER_WEIGHTS_VERSION": "benchmark"}
+            setup = systems.Setup(model, work, None, memory_gib, options.say, arguments, variables)
             return stack.enter_context(STARTS[side](setup))
 
         options.say(f"  starting engines: {', '.join(sides)}")

@@ -42,6 +42,8 @@ def _check_engine(vllm_config: Any) -> None:
 def _watch_load(vllm_config: Any) -> None:
     settings = None
     if own := next(filter(_own_class, _single_connectors(vllm_config.kv_transfer_config)), None):
+        from kvledger.refusals import moves_nothing  # as the connector does; other engines need not import all that
+
         share_vllm_logging()
         check_rank_names()
         loading.on_weight_files(loaded_files.loader_found)
@@ -49,6 +51,8 @@ def _watch_load(vllm_config: Any) -> None:
             settings = settings_here(own.kv_connector_extra_config, os.environ)
         except KvledgerError:  # the connector reports it, unless a subclass mends the settings first
             settings = Settings()
+        if moves_nothing(settings, own):
+            settings = None
     loaded_files.begin_load(vllm_config, settings)
 
 

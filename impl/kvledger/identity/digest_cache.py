@@ -130,7 +130,7 @@ def _locked(path: Path) -> Iterator[None]:
     """Hold `path` alone; after `LOCK_WAIT_S` go on without."""
     path.parent.mkdir(parents=True, exist_ok=True)
     deadline = running_time() + LOCK_WAIT_S
-    with path.open("w") as lock:
+    with path.open("a") as lock:
         while True:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+import torch
 from torch import nn
 
 from kvledger.errors import UnsupportedError
@@ -42,7 +43,11 @@ _AFTER_KV = re.compile(r"logits|sample")
 _BUILDS = re.compile(r"__init__|load|weights|^init_|^create_")
 _STEPS = re.compile(r"execute_model|load_model|forward|preprocess|prepare_inputs|embed|execute_mm")
 """The methods of a worker and of its runner through which the model or its inputs pass."""
+_IMPORTS = rb"""^[ \t]*(?:from|import) |(?:import_module|has_module|find_spec)\(\s*["']"""
 _FUNCTIONS = (FunctionType, MethodType, functools.partial, type(functools.cache(len)), staticmethod, classmethod)
+_FUNCTION_TYPES = frozenset(_FUNCTIONS)
+_DATA = frozenset({bool, int, float, str, type(None), list, tuple, dict, set, torch.Tensor, torch.dtype})
+"""Most attributes have these types. An engine inside a program searches before each call, so they are skipped first."""
 _VALUES = (bool, int, float, str)
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
@@ -101,6 +106,7 @@ def foreign_code(worker: Any) -> ForeignCode:
         return ForeignCode()
     try:
         search = _Search(worker)
+        search.in_shared_code(only_called=False)
         search.in_loader()
         search.in_remote_code()
     except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
@@ -110,11 +116,13 @@ def foreign_code(worker: Any) -> ForeignCode:
 
 def running_patches(worker: Any) -> frozenset[Patch]:
     """The patches that can act on the next forward. A trainer may replace the methods that load weights at any time."""
-    return frozenset(patch for patch in _Search(worker).patches if not patch.only_builds)
+    search = _Search(worker)
+    search.in_shared_code(only_called=True)
+    return frozenset(patch for patch in search.patches if not patch.only_builds)
 
 
 class _Search:
-    """Its constructor searches all that a step runs: the model, its draft, the worker, and the functions that they call."""
+    """Its constructor searches the model, its draft, and the steps of the worker."""
 
     def __init__(self, worker: Any) -> None:
         from vllm.platforms import current_platform
@@ -134,10 +142,10 @@ class _Search:
         for model in (worker.get_model(), getattr(worker, "get_draft_model", lambda: None)()):
             if isinstance(model, nn.Module):
                 self._in_object(model)
-        for owner in (worker, getattr(worker, "model_runner", None)):
+        # vLLM passes a wrapper, which hands on the names of its worker.
+        for owner in (worker, getattr(worker, "worker", None), getattr(worker, "model_runner", None)):
             self._in_steps(owner)
         self._in_callbacks()
-        self._in_shared_code()
 
     def _in_object(self, owner: object) -> None:
         """A module, or one of its helpers, such as an attention backend or a quantization method."""
@@ -148,14 +156,18 @@ class _Search:
         if kind not in self._classes:
             for base in kind.__mro__:
                 self._in_class(base)
-        attributes = getattr(owner, "__dict__", {})
         if isinstance(owner, nn.Module):
-            hooks = [*owner._forward_pre_hooks.values(), *owner._forward_hooks.values()]
-            self._in_hooks(f"{kind.__qualname__}.forward", hooks)
-            for child in owner.children():
+            if hooks := [*owner._forward_pre_hooks.values(), *owner._forward_hooks.values()]:
+                self._in_hooks(f"{kind.__qualname__}.forward", hooks)
+            for child in owner._modules.values():
                 self._in_object(child)
-        for name in attributes.keys() - _OF_EVERY_MODULE:
-            value = attributes[name]
+        self._in_attributes(owner)
+
+    def _in_attributes(self, owner: object) -> None:
+        kind = type(owner)
+        for name, value in getattr(owner, "__dict__", {}).items():
+            if type(value) in _DATA or name in _OF_EVERY_MODULE or _is_plain(value):
+                continue
             if callable(value) and _has_method(kind, name):
                 self._in_method(kind, name, value, is_strict=name == "forward")
             elif isinstance(value, _FUNCTIONS):
@@ -180,9 +192,10 @@ class _Search:
         self._classes.add(kind)
         methods = _methods_of(kind)
         for name, method in methods.items():
-            self._in_method(kind, name, method)
+            if not _is_plain(method):
+                self._in_method(kind, name, method)
             if not _BUILDS.search(name):
-                self._called.update(used for function in _chain(method) for used in _names_in(function.__code__))
+                self._called.update(*(_names_in(function.__code__) for function in _chain(method)))
         if _package(kind.__module__) not in _TRUSTED and not _is_library(_package(kind.__module__), "vllm"):
             self._count(kind)
 
@@ -224,14 +237,13 @@ class _Search:
             return False
         return holder is None or not _is_library(package, holder)
 
-    def _in_shared_code(self) -> None:
+    def in_shared_code(self, *, only_called: bool) -> None:
         """Searches the functions of the modules that the model's classes come from, or may call."""
         homes = {kind.__module__ for kind in self._classes if _package(kind.__module__) in ENGINE_PACKAGES}
-        for home, module in list(sys.modules.items()):
-            if module is None or not (home in homes or home.startswith(_SHARED_CODE)):
-                continue
-            for name, function in list(vars(module).items()):
-                if type(function) in _FUNCTIONS and not _is_plain(function):
+        for home in homes.union(_shared_modules(len(sys.modules))):
+            scope = getattr(sys.modules.get(home), "__dict__", {})
+            for name in scope.keys() & self._called if only_called else list(scope):
+                if type(function := scope[name]) in _FUNCTION_TYPES and not _is_plain(function):
                     self._in_function(home, name, function, is_called=name in self._called)
 
     def in_loader(self) -> None:
@@ -272,6 +284,11 @@ class _Search:
                     self.counted.add((copy.name, digest))
 
 
+@functools.lru_cache(maxsize=1)
+def _shared_modules(_loaded_modules: int) -> list[str]:
+    return [name for name in list(sys.modules) if name.startswith(_SHARED_CODE)]
+
+
 def _package(module: str) -> str:
     return module.partition(".")[0]
 
@@ -302,6 +319,8 @@ def _is_helper(kind: type) -> bool:
 
 def _is_plain(function: Any) -> bool:
     """A quick answer for most functions: the engine has defined them, and they wrap nothing."""
+    if type(function) is MethodType:
+        function = function.__func__
     return (
         type(function) is FunctionType
         and "__wrapped__" not in function.__dict__
@@ -317,9 +336,10 @@ def _chain(function: Any) -> Iterator[Any]:
         function = function.func if isinstance(function, functools.partial) else getattr(function, "__wrapped__", None)
 
 
-def _names_in(code: CodeType) -> set[str]:
+@functools.cache
+def _names_in(code: CodeType) -> frozenset[str]:
     inner = (_names_in(value) for value in code.co_consts if isinstance(value, CodeType))
-    return set(code.co_names).union(*inner)
+    return frozenset(code.co_names).union(*inner)
 
 
 def _values_of(function: Any, module: str) -> Iterator[str]:
@@ -353,7 +373,7 @@ def _is_library(package: str, holder: str) -> bool:
     """Whether vLLM, or the package of the module `holder`, imports this package in a module that has been loaded."""
     if package == "__main__":
         return False
-    statement = re.compile(rb"^[ \t]*(?:from|import) %s\b" % re.escape(package).encode(), re.MULTILINE)
+    statement = re.compile(rb"(?:%s)%s\b" % (_IMPORTS, re.escape(package).encode()), re.MULTILINE)
     importers = [name for name in list(sys.modules) if _package(name) in ("vllm", _package(holder))]
     sources = (_source_of(name) for name in [holder, *importers])
     return any(package.encode() in source and statement.search(source) for source in sources)

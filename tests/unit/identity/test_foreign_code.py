@@ -15,6 +15,7 @@ from vllm.model_executor.layers.layernorm import RMSNorm
 from vllm.model_executor.layers.linear import UnquantizedLinearMethod
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
 from kvledger.identity.foreign_code import code_facts, foreign_code, running_patches
@@ -31,6 +32,7 @@ def worker(tmp_path):
     return SimpleNamespace(
         get_model=lambda: model,
         get_draft_model=lambda: draft,
+        worker=CPUWorker.__new__(CPUWorker),
         model_runner=CPUModelRunner.__new__(CPUModelRunner),
         vllm_config=engine_config(make_model(tmp_path / "m")),
     )
@@ -81,6 +83,7 @@ PATCHES = {
     "a method of a helper": replace(UnquantizedLinearMethod, "apply"),
     "a method of one helper": replace(lambda model: model.norm.quant_method, "apply"),
     "a function that a forward calls": replace(torch.nn.functional, "silu"),
+    "the step of the worker": replace(CPUWorker, "execute_model"),
     "the step of the runner": replace(GPUModelRunner, "execute_model"),
     "the forward of the runner": replace(GPUModelRunner, "_model_forward"),
 }
