@@ -142,8 +142,8 @@ SiblingLoads ==
   /\ UNCHANGED <<settings, weights, told, old, epoch, fresh, seen, doubt, readings, wasAlone, own, window, touched, broken>>
 
 (* ASSUMED: a model that has just got new weights or a new adapter is not steered.  Trainers write through unknown code, so
-   replicas could never share without this assumption.  The code also puts the names of all other unknown calls into the
-   epoch, which only splits the epochs of this model.  So the assumption must hold only among engines with the same calls. *)
+   replicas could never share without this assumption.  StartStaysClean limits the harm if it is false.  So does the code,
+   which also names the calls that have isolated the engine in its later epochs.  That only splits the epochs of this model. *)
 IsTrained == reads = "all" /\ (Tensors(weights) # known \/ doubt = "ADAPTER")
 UpdatesAreVisible == IsTrained => weights # "steered"
 

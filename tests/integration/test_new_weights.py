@@ -367,6 +367,15 @@ def test_what_a_program_writes_into_its_idle_engine_reaches_no_other_engine(make
     assert untouched.serve(OTHER_PROMPT) == 0
 
 
+def test_weights_that_a_program_has_packed_anew_are_noticed(make):
+    edited, untouched = make(packed=True), make(packed=True)
+    untouched.serve()
+    edited.workers[1].pack()  # on a CPU, this is all that shows of new weights in the linear layers
+    edited.workers[1].strength = 1
+    edited.follow_tensors()
+    assert edited.serve() == 0
+
+
 def test_a_write_between_a_programs_request_and_its_first_step_is_noticed(make):
     edited, untouched = make(), make()
     edited.add(PROMPT)
@@ -405,13 +414,11 @@ def test_an_engine_that_gets_a_hook_uses_no_stored_kv_until_the_hook_is_gone(mak
     assert [replica.serve_afresh(), replica.serve_afresh()] == [0, FULL]
 
 
-@pytest.mark.parametrize("serves_between", [False, True])
 @pytest.mark.parametrize("by_call", [False, True])
-def test_an_invisible_change_stays_apart_after_new_weights(make, serves_between, by_call):
+def test_an_invisible_change_stays_apart_after_new_weights(make, by_call):
     steered, plain = make(), make()
     steered.call("steer", 1)
-    if serves_between or not by_call:
-        steered.serve(OTHER_PROMPT)
+    steered.serve(OTHER_PROMPT)
     for replica in (steered, plain):
         if by_call:
             replica.call("swap_two_rows")
@@ -630,3 +637,13 @@ def test_blocks_of_old_weights_are_withheld_whether_an_adapter_is_written_before
     replica.engine.run_to_idle()
     assert set(replica.engine.stored_keys()) == stored
     assert [replica.serve_afresh(lora_request=lora) for _ in range(2)] == [0, FULL]
+
+
+def test_a_trainer_that_has_first_written_equal_weights_keeps_no_replica_apart(make):
+    early, restarted = make(), make()
+    for call in ("tell_rank", "swap_two_rows", "swap_two_rows"):
+        early.call(call)
+    early.serve()
+    for replica in (early, restarted):
+        replica.call("swap_two_rows")
+    assert [early.serve_afresh(), restarted.serve()] == [0, FULL]

@@ -177,7 +177,8 @@ def _content(path: Path, lora: "LoRARequest", *, full: bool) -> bytes:
         raise ValueError(f"{CONFIG} holds no JSON object")
     facts = {
         "config": {name: value for name, value in config.items() if name not in _VOLATILE},
-        "weights": weights_digest([p for p in files if p.name != CONFIG], full=full),
+        # A trainer writes thousands of adapters, and each would leave an entry in the cache of digests.
+        "weights": weights_digest([p for p in files if p.name != CONFIG], full=full, cache=None),
         "3d": bool(lora.is_3d_lora_weight),
     }
     return hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).digest()

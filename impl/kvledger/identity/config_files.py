@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvledger.identity.hub import Snapshot, commit_of, snapshot_commit, snapshot_of
+from kvledger.identity.weights import SUFFIXES
 
 if TYPE_CHECKING:
     from vllm.config import LoadConfig, ModelConfig
@@ -88,7 +89,7 @@ def reading(model: "ModelConfig") -> dict[str, str] | None:
     of_config, home = folders_of(model)
     if of_config is None:
         return None
-    names = [*_BESIDE, _SPARE_QUANTIZATION, *_PROCESSORS, *_code(model, home)]
+    names = [*_BESIDE, _SPARE_QUANTIZATION, *_PROCESSORS, *_parts(home), *_code(model, home)]
     return digests_in(of_config, CONFIGS) | digests_in(home, names) | _named_files(model)
 
 
@@ -98,7 +99,7 @@ def config_facts(model: "ModelConfig", load: "LoadConfig") -> dict[str, Any]:
     facts: dict[str, Any] = digests_in(of_config, CONFIGS)
     if of_config is None or snapshot_commit(of_config):
         facts["file"] = _origin(model, load, of_config)
-    names = [*_BESIDE, *(_PROCESSORS if model.multimodal_config else ()), *_code(model, home)]
+    names = [*_BESIDE, *((*_PROCESSORS, *_parts(home)) if model.multimodal_config else ()), *_code(model, home)]
     if model.quantization and not getattr(model.hf_config, "quantization_config", None):
         names.append(_SPARE_QUANTIZATION)
     commit = hub_commit(model, load.download_dir)
@@ -128,6 +129,15 @@ def _origin(model: "ModelConfig", load: "LoadConfig", snapshot: Path | None) -> 
     else:
         commit = hub_commit(model, load.download_dir)
     return str(commit or _digest_json(_stable(model.hf_config.to_dict())))
+
+
+def _parts(home: Path | None) -> list[str]:
+    """The configurations of a model's parts, such as an audio encoder, which has a subfolder with its own weights."""
+    folders = [file.parent for file in home.glob("*/config.json")] if home is not None else []
+    parts = (folder for folder in folders if not folder.name.startswith((".", "checkpoint-", "original")))
+    return sorted(
+        f"{part.name}/config.json" for part in parts if any(file.suffix in SUFFIXES for file in part.iterdir())
+    )
 
 
 def _code(model: "ModelConfig", home: Path | None) -> list[str]:

@@ -28,7 +28,7 @@ from kvledger.keys import fingerprint
 
 logger = logging.getLogger(__name__)
 
-_TRUSTED = ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger", "kvledger_conformance"}
+_TRUSTED = ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger"}
 _SHARED_CODE = (
     "torch.nn.functional",
     "vllm._custom_ops",
@@ -40,6 +40,8 @@ _SHARED_CODE = (
 )
 """Modules whose functions any model may call."""
 _AFTER_KV = re.compile(r"logits|sample")
+_BESIDE_MODEL = re.compile(r"logits|sample|sleep|wake_up|shutdown|health|^profile$")
+"""The methods of a worker that do not make its KV."""
 _BUILDS = re.compile(r"__init__|load|weights|^init_|^create_")
 _STEPS = re.compile(r"execute_model|load_model|forward|preprocess|prepare_inputs|embed|execute_mm")
 """The methods of a worker and of its runner through which the model or its inputs pass."""
@@ -107,7 +109,7 @@ def foreign_code(worker: Any) -> ForeignCode:
     try:
         search = _Search(worker)
         search.in_shared_code(only_called=False)
-        search.in_loader()
+        search.in_start()
         search.in_remote_code()
     except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
         return ForeignCode.unknown(f"the search has failed with {error!r:.200}")
@@ -143,7 +145,8 @@ class _Search:
             if isinstance(model, nn.Module):
                 self._in_object(model)
         # vLLM passes a wrapper, which hands on the names of its worker.
-        for owner in (worker, getattr(worker, "worker", None), getattr(worker, "model_runner", None)):
+        self._drivers = worker, getattr(worker, "worker", None), getattr(worker, "model_runner", None)
+        for owner in self._drivers:
             self._in_steps(owner)
         self._in_callbacks()
 
@@ -205,11 +208,9 @@ class _Search:
 
     def _in_steps(self, owner: object) -> None:
         for kind in type(owner).__mro__:
-            steps = {name: method for name, method in _methods_of(kind).items() if _STEPS.search(name)}
-            for name, method in steps.items():
-                self._in_method(kind, name, method)
-            if steps and _package(kind.__module__) not in self._trusted:
-                self._count(kind)
+            for name, method in _methods_of(kind).items():
+                if _STEPS.search(name):
+                    self._in_method(kind, name, method)
         for name, value in getattr(owner, "__dict__", {}).items():
             if _STEPS.search(name) and callable(value) and _has_method(type(owner), name):
                 self._in_method(type(owner), name, value)
@@ -246,15 +247,23 @@ class _Search:
                 if type(function := scope[name]) in _FUNCTION_TYPES and not _is_plain(function):
                     self._in_function(home, name, function, is_called=name in self._called)
 
-    def in_loader(self) -> None:
+    def in_start(self) -> None:
+        """Searches the loader, the worker and the runner, any of whose methods may have edited the weights."""
         from vllm.model_executor.model_loader import _LOAD_FORMAT_TO_MODEL_LOADER
 
-        for kind in _LOAD_FORMAT_TO_MODEL_LOADER[self._worker.vllm_config.load_config.load_format].__mro__:
-            if _package(kind.__module__) not in self._trusted:
-                self._count(kind)
+        loader = _LOAD_FORMAT_TO_MODEL_LOADER[self._worker.vllm_config.load_config.load_format]
+        for kind in {base for leaf in (loader, *map(type, self._drivers)) for base in leaf.__mro__}:
+            if self._is_foreign(_package(kind.__module__), "vllm"):
+                # Only what overrides a method of vLLM runs by itself. A worker extension acts when it is called.
+                bases = [base for base in kind.__mro__ if _package(base.__module__) == "vllm"]
+                if any(
+                    name in vars(base) for name in _methods_of(kind) if not _BESIDE_MODEL.search(name) for base in bases
+                ):
+                    self._count(kind)
                 continue
             for name, method in _methods_of(kind).items():
-                if not (name == "load_weights" and _only_observes(method)):
+                is_harmless = _BESIDE_MODEL.search(name) or (name == "load_weights" and _only_observes(method))
+                if not (is_harmless or _is_plain(method)):
                     self._in_function(kind.__module__, f"{kind.__qualname__}.{name}", method, is_called=False)
 
     def _in_function(self, home: str, name: str, function: object, *, is_called: bool) -> None:

@@ -10,6 +10,7 @@ has changed (`Epochs.before_change`). Unlisted scratch only keeps replicas from 
 import functools
 import re
 import sys
+import uuid
 from collections.abc import Iterator, Mapping
 from types import CodeType, SimpleNamespace
 from typing import Any
@@ -79,7 +80,7 @@ class Content:
                 self.add(path, value._parameters)
                 self._add_module(path, value)
         elif type(value).__name__ == "CPUDNNLGEMMHandler":
-            self.obstacles.append(_packed(path))
+            self._add_packed(path, value)
         elif _may_hold_weights(value) and self._is_new(path, value):
             self._add_attributes(path, _attributes(value))
             self._add_forward(path, value)
@@ -112,7 +113,7 @@ class Content:
         attributes = {name: value for name, value in vars(module).items() if name not in _OF_EVERY_MODULE}
         # The function holds a packed copy. `weight` is then empty, or a stale copy that no forward reads.
         if getattr(attributes.get("cpu_linear"), "__closure__", None):
-            self.obstacles.append(_packed(path))
+            self._add_packed(path, attributes["cpu_linear"])
         self.add_hooks(path, *module._forward_pre_hooks.values(), *module._forward_hooks.values())
         self.facts[path] = type(module).__qualname__
         self._add_forward(path, module)
@@ -123,6 +124,11 @@ class Content:
             if child is not None:
                 self.add(f"{path}.{name}", child)
                 self.facts[f"{path}.{name} is"] = self._paths[id(child)][0]  # a module may stand in several places
+
+    def _add_packed(self, path: str, holder: object) -> None:
+        """Nobody can read or write a packed copy. New weights need a new `holder`, so a mark on it shows an update."""
+        self.obstacles.append(f"vLLM has packed {path} for the CPU")
+        self.facts[f"{path} packed"] = vars(holder).setdefault("kvledger_mark", uuid.uuid4().hex)
 
     def _add_attributes(self, path: str, attributes: Mapping[str, Any]) -> None:
         for name, value in sorted(attributes.items()):
@@ -216,7 +222,3 @@ def _may_hold_weights(value: object) -> bool:
     module = type(value).__module__
     is_foreign = module.partition(".")[0] not in _CLOSED_PACKAGES
     return is_foreign or module.startswith(LAYER_CODE) or isinstance(value, SimpleNamespace)
-
-
-def _packed(path: str) -> str:
-    return f"vLLM has packed {path} for the CPU"

@@ -67,29 +67,30 @@ def name_of(method: object) -> str:
     return f"{getattr(method, '__module__', '')}.{getattr(method, '__qualname__', type(method).__name__)}"
 
 
-class Callers:
-    """The unknown code that has run on an engine's ranks. It may have changed the computation in a way that no digest shows.
+def label_of(name: str, arguments: tuple[Any, ...]) -> str:
+    """A call's name, with that of any function that it runs, as `apply_model` does."""
+    return " ".join([name, *map(name_of, filter(callable, arguments))])
 
-    If one such call is all that has touched the model, it is the trainer's, and the weights tell what it has done.
+
+class Suspects:
+    """The unknown calls that have left the weights as they were. They may still act, in a way that no digest shows.
+
+    Calls that came together with a trainer's call are not among them, because a trainer may also write equal weights.
     """
 
     def __init__(self) -> None:
-        self._unknown: set[str] = set()
-        self._has_other_writer = False
+        self._without_update: frozenset[frozenset[str]] = frozenset()
+        self._of_trainers: frozenset[str] = frozenset()
 
-    def called(self, name: str, arguments: tuple[Any, ...]) -> None:
-        if name in WEIGHT_CALLS:
-            self.written_otherwise()
-        elif name not in HARMLESS_CALLS:
-            self._unknown.add(" ".join([name, *map(name_of, filter(callable, arguments))]))  # as for `apply_model`
+    def note(self, calls: frozenset[str], *, is_update: bool) -> None:
+        """These calls have run between two readings of the weights."""
+        if is_update:
+            self._of_trainers |= calls
+        else:
+            self._without_update |= {calls}
 
-    def written_otherwise(self) -> None:
-        """vLLM itself, or the program around the engine, has written weights."""
-        self._has_other_writer = True
-
-    def beside_updates(self) -> list[str]:
-        """The calls that another engine must have had, too, before equal weights mean equal KV."""
-        return sorted(self._unknown) if len(self._unknown) + self._has_other_writer > 1 else []
+    def names(self) -> list[str]:
+        return sorted({name for calls in self._without_update if calls.isdisjoint(self._of_trainers) for name in calls})
 
 
 def effect_of(name: str, arguments: tuple[Any, ...]) -> Effect:

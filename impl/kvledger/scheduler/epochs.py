@@ -6,7 +6,7 @@ A reset or a call to the ranks only raises a doubt. The next request or forward 
 
 - With `training_run`, a version that came after a reset and after the last write names the weights (contract G16).
 - New weights, or an adapter that a call has written, are an *update*. If all weights can be read, their content names the epoch,
-  together with any unknown code that has run beside the updates.
+  together with any unknown call that has isolated the engine before.
 - A model that reads as before keeps its epoch, unless unknown code has run, or a bare reset asks to forget the stored objects.
 - Otherwise the engine is isolated: it gets a private epoch, which no other engine has.
 
@@ -22,7 +22,7 @@ import secrets
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kvledger.identity.rank_calls import Callers
+from kvledger.identity.rank_calls import Suspects
 from kvledger.identity.ranks import Content, Ranks
 from kvledger.keys import fingerprint
 from kvledger.protocol import Ledger
@@ -97,7 +97,7 @@ class Epochs:
         """Whether the engine is isolated: no other engine has its epoch."""
         self.trusts_siblings = True
         """Whether the KV that another connector loads counts as KV of this epoch's weights."""
-        self.callers = Callers()
+        self._suspects = Suspects()
         self._told_version = told_version
         self._run = run
         self._fixed = fixed
@@ -114,6 +114,7 @@ class Epochs:
         self._seen = UNTOLD  # the last version that cannot name new weights any more
         self._fresh = True  # no request has come since the start or the last reset
         self._doubt = Doubt.NONE
+        self._labels: frozenset[str] = frozenset()  # of the unknown calls since the last request
         # For the log, until the next request.
         self._cause: Cause | None = None
         self._unknown_calls: frozenset[str] = frozenset()
@@ -149,9 +150,10 @@ class Epochs:
         """`Write`: one of vLLM's own calls has changed the weights of the ranks."""
         self._called(Doubt.UPDATE, Cause(f"{call} may have changed the weights"))
 
-    def unknown_call(self, call: str) -> None:
-        """`OwnCode`: the ranks have run code that kvledger does not know, such as a worker extension."""
+    def unknown_call(self, call: str, label: str = "") -> None:
+        """`OwnCode`: the ranks have run code that kvledger does not know, such as a worker extension. `label` names it in keys."""
         if not self._fixed:
+            self._labels |= {label} if label else set()
             self._unknown_calls |= {call}
             self._called(
                 Doubt.CODE, Cause(f"kvledger cannot tell whether {call} has changed the weights", avoidable=True)
@@ -240,6 +242,7 @@ class Epochs:
         if self._owes_warning and self.alone:
             self._warn()
         self._doubt = Doubt.NONE
+        self._labels = frozenset()
         self._cause = None
         self._unknown_calls = frozenset()
         self._owes_warning = False
@@ -263,10 +266,12 @@ class Epochs:
         elif content.weights != known or self._doubt is Doubt.ADAPTER:
             if is_equal and not self.alone:
                 return False
+            self._suspects.note(self._labels, is_update=True)
             self._share_by_content(content)
         elif is_equal and self._doubt not in (Doubt.RESET, Doubt.CODE):
             return False
         else:
+            self._suspects.note(self._labels, is_update=False)
             self._isolate(is_cache_empty=first)
         self._outdate()
         return True
@@ -295,10 +300,8 @@ class Epochs:
 
     def _share_by_content(self, content: Content) -> None:
         # Whatever has isolated the engine may still be there, so it stays away from the engines that nobody has touched.
-        if not self._unknown_calls:
-            self.callers.written_otherwise()
-        calls = self.callers.beside_updates()
-        is_start = content == self._ranks.at_start and not self._was_alone and not calls
+        calls = self._suspects.names()
+        is_start = content == self._ranks.at_start and not self._was_alone
         facts = {"run": self._run, "content": [content.parameters, content.others]}
         self._name = "" if is_start else fingerprint(facts | ({"calls": calls} if calls else {}))
         self.alone = False

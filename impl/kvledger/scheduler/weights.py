@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvledger.identity import unhashed
 from kvledger.identity.old_media import OldMedia
-from kvledger.identity.rank_calls import Effect, effect_of, name_of, wakes_weights
+from kvledger.identity.rank_calls import Effect, effect_of, label_of, name_of, wakes_weights
 from kvledger.identity.ranks import Ranks
 from kvledger.identity.written_adapters import WrittenAdapters
 from kvledger.protocol import Ledger
@@ -109,10 +109,10 @@ class Weights:
         self.ranks.called(name, arguments, worked=worked)
         if effect is not Effect.NONE:
             self.adapters.may_be_dropped()
-            if not self._context.settings.fixed_weights:
-                self.epochs.callers.called(name, arguments)
-            tell = self.epochs.weights_written if effect is Effect.WRITES else self.epochs.unknown_call
-            tell(f"the call {name}")
+            if effect is Effect.WRITES:
+                self.epochs.weights_written(f"the call {name}")
+            else:
+                self.epochs.unknown_call(f"the call {name}", label_of(name, arguments))
         elif name == "wake_up":
             self.hint()
         elif name == "add_lora":

@@ -38,7 +38,10 @@ def check_vllm(version: str, *, warns: bool = True) -> str:
     elif number >= VLLM[1]:
         doubt = f"vLLM {version} is newer than any release that kvledger was tested with ({first} and later, below {beyond})"
     elif _UNRELEASED.search(version):
-        doubt = f"vLLM {version} is a build between releases; kvledger was tested with releases ({first} and later, below {beyond})"
+        doubt = (
+            f"vLLM {version} is a build between releases, so its code may be newer than any release that kvledger was "
+            f"tested with ({first} and later, below {beyond})"
+        )
     if doubt and warns:
         _say_once(doubt)
     return doubt

@@ -402,7 +402,7 @@ def the_model_computes_nan(site):
 @fires("RanksDiffer: ranks are not copies", causes=["ranks_differ"])
 def ranks_that_should_be_copies_differ(site):
     flags = "--tensor-parallel-size=2", "--worker-cls=tests.real.e2e.odd_ranks.ComputesOtherKv"
-    site.serve(*flags, model=site.llama(num_key_value_heads=1))
+    site.serve(*flags, model=site.llama(num_key_value_heads=1), weights_version="odd")  # the worker replaces a forward
     site.work(4)
 
 

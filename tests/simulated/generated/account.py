@@ -4,11 +4,11 @@ Requests of the same *circle* must hit each other's blocks. A request has no cir
 Where the keys depend on the moment at which kvledger looks at the weights, the engine gets a circle of its own.
 The account only demands saves and hits. The marks decide whether a save or a hit is right.
 
-Engines with equal readable weights and the same unknown calls are in one circle, and so are engines with one version of a
-training run. An engine with private keys has its own circle. So has an adapter from files that counts as written, unless it
-may bypass the store. A request has no circle if its engine changed before it was idle again, or if a refused reset may have
-made that engine stop saving. After a change, a request also has no circle if vLLM may still cache its conversation or its
-pictures, or if the second connector has loaded it. Only a request without a circle may compute mixed marks.
+Engines with equal readable weights are in one circle, and so are engines with one version of a training run. An engine with
+private keys has its own circle. So has an adapter from files that counts as written, unless it may bypass the store. A
+request has no circle if its engine changed before it was idle again, or if a refused reset may have made that engine stop
+saving. After a change, a request also has no circle if vLLM may still cache its conversation or its pictures, or if the
+second connector has loaded it. Only a request without a circle may compute mixed marks.
 """
 
 from collections.abc import Callable, Hashable
@@ -57,8 +57,8 @@ class Account:
         """Weights that the engine may not name by their content."""
         self._replaced: set[int | str] = set()
         """The weights and adapters that were replaced since the last request began. kvledger may not know that they were gone."""
-        self._unknown_calls: set[str] = set()
-        self._other_writers: set[str] = set()
+        self._has_had_unknown_call = False
+        """A call that may have isolated the engine may also be in the keys of its later updates."""
         self._was_refused = False
         self._may_forget = False
         """No request has begun since the last bare reset."""
@@ -131,33 +131,18 @@ class Account:
 
     # -- calls -------------------------------------------------------------
 
-    def called(self, name: str) -> None:
-        """`name` is a method of a worker extension, or "vLLM" or "the program" for their own writes. Call this first."""
-        before = self._history()
-        (self._other_writers if name in ("vLLM", "the program") else self._unknown_calls).add(name)
-        if self._history() != before and self.has_unread_update:  # the call may or may not be in the next keys
-            self._leave()
-
-    def _history(self) -> Hashable:
-        """What another engine must have had, too, to share after an update. kvledger sees a program's write only later."""
-        if self._is_fixed or len(self._unknown_calls) + bool(self._other_writers) < 2:
-            return None
-        return self if "the program" in self._other_writers else frozenset(self._unknown_calls)
-
     def written(self, weights: int) -> None:
         self._doubt_loading_adapters()
         is_new = weights != self._weights
         self._replaced.add(self._weights)
         self._weights = weights
         self._has_news = True
-        if weights in self._replaced and (self.has_run_unknown_code or self._may_forget or self._history()):
+        if weights in self._replaced and (self.has_run_unknown_code or self._may_forget):
             self._leave()
         elif not is_new or not self._reads:
             self._may_be_written()
-        elif weights in self._renamed or (self._has_run and self.has_unused_version):
+        elif weights in self._renamed or self._has_had_unknown_call or (self._has_run and self.has_unused_version):
             self._leave()
-        elif self._history():
-            self._enter("equal new weights and calls", (weights, self._history()))
         else:
             self._enter("equal new weights" if weights != START else "the start's weights", weights)
 
@@ -235,6 +220,7 @@ class Account:
 
     def _leave(self) -> None:
         self.may_be_alone = True
+        self._has_had_unknown_call |= self.has_run_unknown_code
         self._renamed |= {self._weights, START}
         self._enter(OWN_KEYS, object())
 

@@ -67,7 +67,6 @@ class Trainer:
     def _probe(self, kind: str) -> None:
         self.core.collective_rpc(f"{kind}_probe")
         if kind != "empty" and f"{kind}_probe" not in self._setup.settings.get("read_only_calls", ()):
-            self.account.called(f"{kind}_probe")
             self.account.unknown_call()
 
     def _steer(self, strength: str) -> None:
@@ -81,7 +80,6 @@ class Trainer:
             self._set_strength(0)
 
     def _set_strength(self, strength: int) -> None:
-        self.account.called("steer")
         self.core.collective_rpc("steer", args=(strength,))
         self._engine.runner.weights = self.core.weights()
         self.account.unknown_call()
@@ -89,19 +87,16 @@ class Trainer:
     # -- weights -----------------------------------------------------------
 
     def _reload(self, update: str) -> None:
-        self.account.called("vLLM")
         with self._writing():
             self.core.collective_rpc("reload_weights", args=(update,))
 
     def _extension(self, update: str) -> None:
-        self.account.called("write")
         self.account.has_run_unknown_code = True
         with self._writing():
             self.core.collective_rpc("write", args=(update,))
 
     def _in_process(self, update: str, reset: str) -> None:
         """Only a reset or an idle time tells of such a write. A reset that spares the connector needs `read_weights`."""
-        self.account.called("the program")
         with self._writing():
             for worker in self.core.workers:
                 with contextlib.suppress(BrokenUpdateError):
@@ -129,7 +124,6 @@ class Trainer:
             self._reload("equal")
         self._wake()
         self._end_steering()
-        self.account.called("put_adapter")
         before = self._engine.runner.weights
         self.core.collective_rpc("put_adapter", args=(TENSOR_ADAPTER, int(seed)))
         self._engine.runner.weights = self.core.weights()

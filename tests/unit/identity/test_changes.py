@@ -109,9 +109,7 @@ def test_two_events_give_the_same_keys_in_either_order_and_with_a_request_betwee
         at_once, in_turn = Engine(), Engine()
         assert at_once.renamed_by(first, second) == renamed(first, second), second
         assert [in_turn.renamed_by(second), in_turn.renamed_by(first)] == [renamed(second), renamed(first)], second
-        # Before a request, nothing tells whether vLLM's call has written the scales, and the extension has only steered.
-        is_ambiguous = (first, second) == ("equal weights", "scales")
-        assert (at_once.serve() == in_turn.serve()) != is_ambiguous, second
+        assert at_once.serve() == in_turn.serve(), second
 
 
 @pytest.mark.parametrize("harmless", HARMLESS)

@@ -124,7 +124,9 @@ def test_a_model_that_cannot_be_searched_needs_a_version(worker):
 
 
 @pytest.mark.parametrize(
-    ("owner", "name"), [(rotary_embedding, "get_rope"), (DefaultModelLoader, "get_all_weights")], ids=["build", "load"]
+    ("owner", "name"),
+    [(rotary_embedding, "get_rope"), (DefaultModelLoader, "get_all_weights"), (CPUWorker, "compile_or_warm_up_model")],
+    ids=["build", "load", "warm up"],
 )
 def test_a_function_that_builds_or_loads_the_model_counts_with_its_values(worker, monkeypatch, owner, name):
     original, found = getattr(owner, name), []
@@ -147,6 +149,17 @@ def test_a_wrapper_of_the_load_counts_only_if_it_gets_hold_of_the_model(worker, 
     for wrapper in (timed, editing):
         monkeypatch.setattr(DefaultModelLoader, "load_weights", wrapper)
         assert bool(facts(worker)) == (wrapper is editing)
+
+
+def test_a_programs_own_worker_counts_and_a_worker_extension_does_not(worker):
+    class Extension:
+        def write(self):
+            pass
+
+    extended = type("CPUWorker", (CPUWorker, Extension), {"__module__": CPUWorker.__module__})
+    for kind in (extended, type("Own", (CPUWorker,), {"__module__": __name__, "init_device": Extension.write})):
+        worker.worker = kind.__new__(kind)
+        assert bool(facts(worker)) == (kind is not extended)
 
 
 def test_code_that_cannot_change_the_kv_does_not_count(worker, monkeypatch):

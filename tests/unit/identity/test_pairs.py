@@ -222,6 +222,12 @@ def the_tokenizer_of_engram_layers(m):
     return edited("tokenizer.json", "{}", '{"a": 1}', change=assign(model__hf_config__engram_layer_ids=[1]))(m)
 
 
+def the_configuration_of_an_encoder(m):
+    make_model(m / "audio_tokenizer")
+    media = assign(model__multimodal_config=MultiModalConfig())
+    return edited("audio_tokenizer/config.json", '{"stride": 1}', '{"stride": 2}', change=media)(m)
+
+
 def llama4_by_its_generation_config(m):
     old, new = (json.dumps({"attn_temperature_tuning": value}) for value in (False, True))
     return edited("generation_config.json", old, new, change=assign(model___architecture="Llama4ForCausalLM"))(m)
@@ -325,6 +331,7 @@ DIFFERENT: dict[str, Pair] = {
     ),
     "config: a file that an override names": a_file_that_an_override_names,
     "config: the tokenizer of Engram layers": the_tokenizer_of_engram_layers,
+    "config: of an encoder in a subfolder": the_configuration_of_an_encoder,
     "config: the mask of a draft": edited("mask_embedding.pt", "1", "2"),
     "by_length: Llama 4's generation_config.json": llama4_by_its_generation_config,
     "by_length: long factors": lambda m: started(max_model_len=256)(make_model(m, config=LONG)),

@@ -130,7 +130,7 @@ def test_a_cached_digest_outlives_a_new_mount_of_its_volume(file, monkeypatch):
 
 def test_a_file_that_changes_while_it_is_read_leaves_no_digest(file, cache):
     assert DigestCache().digest("full", [file], lambda: poke(file, 100_000, 1) or "mixed") == "mixed"
-    assert after_restart(file) == weights_digest([file])
+    assert after_restart(file) == weights_digest([file], cache=None)
 
 
 def test_a_damaged_cached_digest_is_made_anew(file: Path, cache: Path) -> None:
@@ -158,7 +158,7 @@ def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(home, file, m
         for name in ("XDG_CACHE_HOME", "HOME"):
             monkeypatch.delenv(name, raising=False)
         monkeypatch.setattr("os.getuid", lambda: 2_000_000_123)
-    assert after_restart(file) == weights_digest([file])
+    assert after_restart(file) == weights_digest([file], cache=None)
     reads = counted_reads(monkeypatch)
     weights_digest([file], cache=DigestCache())
     assert (reads, ["digest_dir" in line for line in caplog.messages]) == ([], [True])
@@ -167,7 +167,7 @@ def test_a_cache_folder_that_cannot_be_made_costs_only_the_keeping(home, file, m
 def test_a_folder_whose_name_is_not_utf_8_has_a_cached_digest(tmp_path, file, cache):
     (folder := tmp_path / os.fsdecode(b"mod\xe8le")).mkdir()
     moved = file.rename(folder / file.name)
-    assert after_restart(moved) == weights_digest([moved])
+    assert after_restart(moved) == weights_digest([moved], cache=None)
     assert list(cache.glob("*.digest"))
 
 

@@ -86,7 +86,7 @@ def test_an_experiment_on_one_engine_gives_no_wrong_kv_to_another(site, run):
         assert hits(untouched, [untouched], after) == [0]
         assert hits(untouched, [untouched], before) == [FULL_HIT]
         assert (steered.gauge("alone"), untouched.gauge("alone")) == (1, 0)
-        assert "the call steer may have changed" in steered.log.read_text()
+        assert "replaces UnquantizedLinearMethod.apply" in steered.log.read_text()
 
 
 def test_an_engine_with_packed_weights_is_alone_says_why_and_goes_on_saving(site, run):
