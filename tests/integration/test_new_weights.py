@@ -417,8 +417,9 @@ def test_an_engine_that_gets_a_hook_uses_no_stored_kv_until_the_hook_is_gone(mak
 @pytest.mark.parametrize("by_call", [False, True])
 def test_an_invisible_change_stays_apart_after_new_weights(make, by_call):
     steered, plain = make(), make()
-    steered.call("steer", 1)
     steered.serve(OTHER_PROMPT)
+    steered.call("steer", 1)
+    steered.serve_afresh(OTHER_PROMPT)
     for replica in (steered, plain):
         if by_call:
             replica.call("swap_two_rows")
@@ -641,6 +642,9 @@ def test_blocks_of_old_weights_are_withheld_whether_an_adapter_is_written_before
 
 def test_a_trainer_that_has_first_written_equal_weights_keeps_no_replica_apart(make):
     early, restarted = make(), make()
+    early.serve(OTHER_PROMPT)
+    restarted.call("tell_rank")  # a call that sets up a new replica
+    restarted.serve(OTHER_PROMPT)
     for call in ("tell_rank", "swap_two_rows", "swap_two_rows"):
         early.call(call)
     early.serve()

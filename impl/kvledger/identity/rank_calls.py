@@ -75,18 +75,20 @@ def label_of(name: str, arguments: tuple[Any, ...]) -> str:
 class Suspects:
     """The unknown calls that have left the weights as they were. They may still act, in a way that no digest shows.
 
-    Calls that came together with a trainer's call are not among them, because a trainer may also write equal weights.
+    A trainer also sets up a new replica, and may write equal weights. So calls before the first request are not among them, and
+    neither are calls that came together with a trainer's call. Otherwise a restarted replica would never share again.
     """
 
     def __init__(self) -> None:
         self._without_update: frozenset[frozenset[str]] = frozenset()
         self._of_trainers: frozenset[str] = frozenset()
+        self.is_serving = False
 
     def note(self, calls: frozenset[str], *, is_update: bool) -> None:
         """These calls have run between two readings of the weights."""
         if is_update:
             self._of_trainers |= calls
-        else:
+        elif self.is_serving:
             self._without_update |= {calls}
 
     def names(self) -> list[str]:

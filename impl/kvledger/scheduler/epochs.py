@@ -242,6 +242,7 @@ class Epochs:
         if self._owes_warning and self.alone:
             self._warn()
         self._doubt = Doubt.NONE
+        self._suspects.is_serving = True
         self._labels = frozenset()
         self._cause = None
         self._unknown_calls = frozenset()
