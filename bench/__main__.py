@@ -52,6 +52,7 @@ BENCHMARKS = {
     "explain": "the time and memory of kvledger explain for a million requests",
     "sealing": "kvledger with and without secret_file: hits, saves and a busy engine, over TCP and through shared memory",
     "weights": "the time to read a rank's weights, against vLLM's checksums; calculated for 20 GB and for a GPU",
+    "identity": "the time to identify a checkpoint at a start, and what a loop of short generate calls pays",
     "peers": "real engines with kvledger, LMCache and vLLM's offloading: first token from memory and from the disk",
 }
 PARTS = {

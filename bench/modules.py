@@ -14,6 +14,7 @@ APART = {
     "explain": "bench.explain",
     "sealing": "bench.sealing",
     "weights": "bench.weights",
+    "identity": "bench.identity",
     "peers": "bench.peers.runs",
 }
 """These benchmarks run only if they are named, and alone. Each has this module, and its own subfolder for results."""

@@ -251,6 +251,13 @@ def test_the_weights_are_timed_and_the_work_of_a_device_is_counted(tmp_path: Pat
     assert figures["device_passes"] == pytest.approx(1 + 4 + 4, abs=0.1)
 
 
+def test_the_cost_of_identifying_a_model_is_timed(tmp_path: Path) -> None:
+    run = bench("identity", "--quick", "--results", str(tmp_path), timeout_s=600)
+    assert run.returncode == 0, run.stderr
+    seconds = json.loads((tmp_path / "identity/result.json").read_text())["configuration"]["identity"]["seconds"]
+    assert {"kvledger, first start", "kvledger, restart", "kvledger", "no connector"} < set(seconds)
+
+
 def test_a_busy_gpu_counts_the_reads_of_two_commits_and_keeps_other_results(tmp_path: Path) -> None:
     if not commits.exists(BASELINE_COMMIT):
         pytest.skip("this checkout lacks the history")
