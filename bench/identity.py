@@ -12,6 +12,7 @@ embeddings. So the difference is mostly the search through the model's modules, 
 
 import functools
 import hashlib
+import os
 import random
 import statistics
 import tempfile
@@ -20,6 +21,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import torch
 from safetensors.torch import save_file
@@ -110,6 +112,7 @@ def _time_calls(folder: Path, options: Options) -> Times:
             return engine.serve([prompts.choices(range(100, 500), k=PROMPT_TOKENS)], [ANSWER_TOKENS]).seconds
 
     with running_local_store(folder / "store", 1 << 30) as store, ExitStack() as engines:
+        engines.enter_context(mock.patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"))
         address = {"master_server_address": store.master_address, "mode": "standalone-store"}
         sides: dict[str, tuple[str, dict[str, Any]]] = {
             PLAIN: (RAW, {}),
