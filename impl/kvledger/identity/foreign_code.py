@@ -39,10 +39,10 @@ _SHARED_CODE = (
     "vllm.v1.attention",
 )
 """Modules whose functions any model may call."""
-_AFTER_KV = re.compile(r"logits|sample")
+_AFTER_KV = re.compile(r"^_?(compute_logits|sample)")
 _BESIDE_MODEL = re.compile(r"logits|sample|sleep|wake_up|shutdown|health|^profile$")
 """The methods of a worker that do not make its KV."""
-_BUILDS = re.compile(r"__init__|load|weights|^init_|^create_")
+_BUILDS = re.compile(r"__init__|(^|_)(re)?load|process_weights|^init_|^create_")
 _STEPS = re.compile(r"execute_model|load_model|forward|preprocess|prepare_inputs|embed|execute_mm")
 """The methods of a worker and of its runner through which the model or its inputs pass."""
 _IMPORTS = rb"""^[ \t]*(?:from|import) |(?:import_module|has_module|find_spec)\(\s*["']"""
@@ -308,13 +308,19 @@ def _has_method(kind: type, name: str) -> bool:
 
 def _methods_of(kind: type) -> dict[str, Any]:
     """The methods that the class itself has. Libraries generate most special methods, and no forward depends on those."""
-    values = {name: value.fget if isinstance(value, property) else value for name, value in vars(kind).items()}
+    values = {name: _function_in(value) for name, value in vars(kind).items()}
     return {
         name: value
         for name, value in values.items()
         if (isinstance(value, _FUNCTIONS) or (name.startswith("forward") and callable(value)))
         and (not name.startswith("__") or name in ("__init__", "__call__"))
     }
+
+
+def _function_in(value: object) -> object:
+    if isinstance(value, property):
+        return value.fget
+    return value.func if isinstance(value, functools.partialmethod) else value
 
 
 @functools.cache

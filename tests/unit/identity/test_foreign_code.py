@@ -77,6 +77,11 @@ PATCHES = {
     "the forward of a class": replace(RMSNorm, "forward"),
     "the forward of a module": replace(lambda model: model.norm, "forward"),
     "an object as a forward": lambda model, _: setattr(model.act, "forward", Steering()),
+    "a partial method": lambda _, monkeypatch: monkeypatch.setattr(
+        RMSNorm, "forward", functools.partialmethod(steered)
+    ),
+    "a method whose name is like that of sampling": lambda model, _: setattr(model.act, "downsample", steered(len)),
+    "a method whose name is like that of loading": lambda model, _: setattr(model.act, "apply_weights", steered(len)),
     "another method": replace(RMSNorm, "forward_native"),
     "the chosen method": replace(lambda model: model.act, "_forward_method"),
     "the call of every module": replace(nn.Module, "_call_impl"),
