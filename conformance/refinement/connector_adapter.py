@@ -89,8 +89,8 @@ class Hooks:
         """Of the last step."""
         connector.bind_kv_cache_manager(cache_manager)
 
-    def update_from_output(self, _schedule: StepOutput, output: KVConnectorOutput) -> None:
-        self.connector.update_connector_output(output)
+    def update_from_output(self, _schedule: StepOutput, output: Any) -> None:
+        self.connector.update_connector_output(output.kv_connector_output)
 
     def match(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
         return self.connector.get_num_new_matched_tokens(request, num_computed_tokens)
@@ -221,12 +221,13 @@ class ConnectorAdapter(core.Adapter):
     def _deliver(self, schedule: StepOutput | None, before: State, after: State) -> None:
         _, outputs = self._steps.pop(0)
         of_ranks = [compat.runner_output({}, pickle.loads(pickle.dumps(output))) for output in outputs]
-        output = self._aggregator.aggregate(of_ranks).kv_connector_output
+        of_step = self._aggregator.aggregate(of_ranks)
+        output = of_step.kv_connector_output
         self._compare_loads(output, before, after)
         if schedule is None:
             self.side.connector.update_connector_output(output)
         else:
-            self.side.update_from_output(schedule, output)
+            self.side.update_from_output(schedule, of_step)
 
     def _compare_loads(self, output: KVConnectorOutput, before: State, after: State) -> None:
         """Which waits vLLM ends with this output, and how many blocks it keeps of each load."""

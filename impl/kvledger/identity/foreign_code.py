@@ -10,6 +10,7 @@
 import dis
 import functools
 import hashlib
+import importlib.metadata
 import logging
 import re
 import sys
@@ -236,7 +237,7 @@ class _Search:
         """`holder` is the module in which the code was found. What it imports or decorates by itself is not foreign."""
         if package in self._trusted or not package.isidentifier():  # compilers make code without a module
             return False
-        return holder is None or not _is_library(package, holder)
+        return (holder is None or not _is_library(package, holder)) and package not in _platform_plugins()
 
     def in_shared_code(self, *, only_called: bool) -> None:
         """Searches the functions of the modules that the model's classes come from, or may call."""
@@ -392,6 +393,12 @@ def _is_library(package: str, holder: str) -> bool:
     importers = [name for name in list(sys.modules) if _package(name) in ("vllm", _package(holder))]
     sources = (_source_of(name) for name in [holder, *importers])
     return any(package.encode() in source and statement.search(source) for source in sources)
+
+
+@functools.cache
+def _platform_plugins() -> frozenset[str]:
+    """A platform may borrow the operators of another platform's plugin."""
+    return frozenset(_package(entry.module) for entry in importlib.metadata.entry_points(group="vllm.platform_plugins"))
 
 
 def _source_of(module: str) -> bytes:
