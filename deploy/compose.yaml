@@ -59,7 +59,6 @@ services:
       - KVLEDGER_START_WITHOUT_STORE
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused
-      - DEFAULT_KVLEDGER_DIGEST_DIR=/root/.cache/huggingface/kvledger-digests  # in the volume of the models
       - HF_TOKEN
     secrets: [kvledger]
     healthcheck:

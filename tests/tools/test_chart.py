@@ -301,8 +301,7 @@ def test_a_wrong_value_is_refused_by_its_name(name, value, named):
 def test_an_own_volume_replaces_the_shared_memory():
     volumes, mounts = [{"name": "shm", "emptyDir": {}}], [{"name": "shm", "mountPath": "/dev/shm/"}]
     manifests = render({"engines.volumes": volumes, "engines.volumeMounts": mounts})
-    found = pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]
-    assert [[one for one in some if one["name"] != "kvledger-digests"] for some in found] == [volumes, mounts]
+    assert (pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]) == (volumes, mounts)
 
 
 @pytest.mark.parametrize(
@@ -470,20 +469,20 @@ CLAIM, LOCAL_MODEL = {"persistentVolumeClaim": {"claimName": "own"}}, {"engines.
 @pytest.mark.parametrize(
     ("values", "kind"),
     [
-        (LOCAL_MODEL | volume_at("/models", CLAIM), "persistentVolumeClaim"),
-        (LOCAL_MODEL | volume_at("/models/llama/", {"hostPath": {"path": "/m"}}), "hostPath"),
+        (volume_at("/models", CLAIM), "persistentVolumeClaim"),
+        (volume_at("/models/llama/", {"hostPath": {"path": "/m"}}), "hostPath"),
         (
-            LOCAL_MODEL | volume_at("/models", CLAIM, readOnly=True) | {"engines.diskClaim": "kv"},
+            volume_at("/models", CLAIM, readOnly=True) | {"engines.diskClaim": "kv"},
             "persistentVolumeClaim",
         ),
         (volume_at("/ssd", {"hostPath": {"path": "/m"}}) | {"engines.settings": {"disk_dir": "/ssd/kv"}}, "hostPath"),
-        (LOCAL_MODEL | volume_at("/models", CLAIM, readOnly=True), "emptyDir"),
-        (LOCAL_MODEL | volume_at("/other", CLAIM), "emptyDir"),
+        (volume_at("/models", CLAIM, readOnly=True), "emptyDir"),
+        (volume_at("/other", CLAIM), "emptyDir"),
         ({"restricted": True}, "emptyDir"),
     ],
 )
 def test_the_digests_of_checkpoints_lie_in_the_most_lasting_volume_that_an_engine_may_write(values, kind):
-    manifests = render(values)
+    manifests = render(LOCAL_MODEL | values)
     validate(manifests)
     folder = Path(settings(manifests, "engines").digest_dir)
     [mount] = [

@@ -1,4 +1,7 @@
-"""With the same values, today's chart and compose file restart nothing that those of 0.6.0 to 0.8.0 have started."""
+"""With the same values, today's chart and compose file restart nothing that those of 0.6.0 to 0.8.0 have started.
+
+The exception is an engine with a model in a volume, which gets a place for its digests.
+"""
 
 import pytest
 import yaml
@@ -12,7 +15,7 @@ pytestmark = [pytest.mark.long, pytest.mark.short, pytest.mark.covers("deploy/",
 
 VALUES = {
     "defaults": {},
-    "everything": EVERYTHING,
+    "everything": EVERYTHING | {"engines.model": "org/model"},
     "shared memory": {"sharedMemory": True, "engines.nodeSelector": {"pool": "a"}},
     "SSD tier": {"owners.settings": {"ssd_tier_dir": "/disk"}, **VOLUME},
     "disk tier and secret": {"restricted": True, "engines.diskClaim": "files", "engines.secret": {"name": "secret"}},
@@ -41,6 +44,10 @@ def changed_manifests(earlier, values, new_values):
 @pytest.mark.parametrize("name", VALUES)
 def test_the_same_values_give_the_same_manifests(earlier, name):
     assert changed_manifests(earlier, VALUES[name], VALUES[name]) == set()
+
+
+def test_a_model_in_a_volume_restarts_only_the_engines(earlier):
+    assert changed_manifests(earlier, EVERYTHING, EVERYTHING) == {"Deployment/kv-engines"}
 
 
 @pytest.mark.parametrize("name", ["1-engine.yaml", "8-engines.yaml", "64-engines.yaml"])

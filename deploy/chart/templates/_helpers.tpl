@@ -111,7 +111,7 @@ spec:
 {{- if and $shares $values.rdma.enabled }}{{ fail "sharedMemory works only with tcp; turn off sharedMemory or rdma.enabled" }}{{ end }}
 {{- $needsShm := true }}
 {{- range $own.volumeMounts }}{{ if eq (clean (.mountPath | default "")) "/dev/shm" }}{{ $needsShm = false }}{{ end }}{{ end }}
-{{- $needsDigests := and (eq .role "engines") (not (include "kvledger.lastingDigests" $values.engines)) }}
+{{- $needsDigests := and (eq .role "engines") (isAbs $values.engines.model) (not (include "kvledger.lastingDigests" $values.engines)) }}
 {{- $hidesGpus := and (ne .role "engines") (not (contains "nvidia.com/" $resources)) }}
 {{- range $own.env }}{{ if eq .name "NVIDIA_VISIBLE_DEVICES" }}{{ $hidesGpus = false }}{{ end }}{{ end -}}
 selector:

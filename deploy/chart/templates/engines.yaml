@@ -25,7 +25,10 @@
 {{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
 {{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
 {{- $_ := set $part "defaults" (dict "start_without_store" true) }}
-{{- $_ := set $part.defaults "digest_dir" (include "kvledger.lastingDigests" $own | default (include "kvledger.digestsPath" .)) }}
+{{- /* A commit stands for the weights of a model from the Hub, so only a model in a volume has a digest. */}}
+{{- if isAbs $model }}
+  {{- $_ := set $part.defaults "digest_dir" (include "kvledger.lastingDigests" $own | default (include "kvledger.digestsPath" .)) }}
+{{- end }}
 {{- /* An image of 0.5.0 knows this setting, but reads no defaults. So an image that runs with the setting keeps it. */}}
 {{- with lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-engines" .Release.Name) }}
   {{- $running := first .spec.template.spec.containers }}

@@ -14,9 +14,8 @@ from vllm.model_executor.layers.activation import SiluAndMul
 from vllm.model_executor.layers.layernorm import RMSNorm
 from vllm.model_executor.layers.linear import UnquantizedLinearMethod
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
-from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 from vllm.v1.worker.cpu_worker import CPUWorker
-from vllm.v1.worker.gpu_model_runner import GPUModelRunner
+from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 
 from kvledger.identity.foreign_code import code_facts, foreign_code, running_patches
 from tests.unit.identity.engines import engine_config, make_model
@@ -33,7 +32,7 @@ def worker(tmp_path):
         get_model=lambda: model,
         get_draft_model=lambda: draft,
         worker=CPUWorker.__new__(CPUWorker),
-        model_runner=CPUModelRunner.__new__(CPUModelRunner),
+        model_runner=GPUModelRunner.__new__(GPUModelRunner),
         vllm_config=engine_config(make_model(tmp_path / "m")),
     )
 
@@ -90,7 +89,7 @@ PATCHES = {
     "a function that a forward calls": replace(torch.nn.functional, "silu"),
     "the step of the worker": replace(CPUWorker, "execute_model"),
     "the step of the runner": replace(GPUModelRunner, "execute_model"),
-    "the forward of the runner": replace(GPUModelRunner, "_model_forward"),
+    "the inputs of the runner": replace(GPUModelRunner, "prepare_inputs"),
 }
 
 
