@@ -11,7 +11,7 @@ from kvledger.identity import loaded_files
 from kvledger.settings import NAME
 from kvledger.settings.config import Settings
 from kvledger.settings.place import settings_here
-from kvledger.settings.transfer_config import expandable_variable
+from kvledger.settings.transfer_config import expandable_variable, moves_nothing
 from kvledger.vllm_glue import loading
 from kvledger.vllm_glue.front_end import allow_expandable_segments, before_config_checks, on_engine_config
 from kvledger.vllm_glue.interface import check_rank_names
@@ -42,8 +42,6 @@ def _check_engine(vllm_config: Any) -> None:
 def _watch_load(vllm_config: Any) -> None:
     settings = None
     if own := next(filter(_own_class, _single_connectors(vllm_config.kv_transfer_config)), None):
-        from kvledger.refusals import moves_nothing  # as the connector does; other engines need not import all that
-
         share_vllm_logging()
         check_rank_names()
         loading.on_weight_files(loaded_files.loader_found)

@@ -18,7 +18,7 @@ from kvledger.plugin import is_inherited
 from kvledger.settings.config import Settings
 from kvledger.settings.place import settings_here
 from kvledger.settings.secret_file import read_secrets
-from kvledger.settings.transfer_config import check_transfer_config
+from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat
 from kvledger.without_store import check_not_required
 from kvledger.worker.build import check_allocator, check_sleep_mode
@@ -89,11 +89,6 @@ def check_hits_are_right(vllm_config: "VllmConfig") -> None:
             remedy="on this CPU, vLLM's MLA cannot continue after a cached prefix, so the answers after a hit would be "
             "wrong; serve this model on a GPU, or without kvledger",
         )
-
-
-def moves_nothing(settings: Settings, config: "KVTransferConfig") -> bool:
-    """Whether the engine only gives memory to the store: a consumer that neither looks for prefixes nor writes back."""
-    return config.kv_role == "kv_consumer" and not settings.enable_lookup and not settings.save_decode_cache
 
 
 def _ranks_are_like_this_process(vllm_config: "VllmConfig") -> bool:

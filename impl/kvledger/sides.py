@@ -43,7 +43,7 @@ from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
 from kvledger.observe.store_watch import watch_store
 from kvledger.protocol import Result
-from kvledger.refusals import check_hits_are_right, moves_nothing
+from kvledger.refusals import check_hits_are_right
 from kvledger.runtime.clock import running_time
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.build import make_scheduler_side
@@ -52,7 +52,7 @@ from kvledger.settings.config import Settings
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
-from kvledger.settings.transfer_config import check_transfer_config
+from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat, reach
 from kvledger.vllm_glue.engine import Engine, Facts
 from kvledger.vllm_glue.idle_reports import IdleReports

@@ -59,3 +59,8 @@ def check_transfer_config(config: Mapping[str, Any], settings: Settings, vllm_ve
     if "MooncakeConnector" in names and vllm_version.startswith("0.32."):
         return [_MOONCAKE_CONNECTOR_BUG]
     return []
+
+
+def moves_nothing(settings: Settings, transfer: Any) -> bool:
+    """Whether the engine only gives memory to the store: a consumer that neither looks for prefixes nor writes back."""
+    return transfer.kv_role == "kv_consumer" and not settings.enable_lookup and not settings.save_decode_cache
