@@ -168,12 +168,9 @@ def _read_file(path: object, field: str, source: str) -> Mapping[str, object]:
     if not data.strip():
         raise unusable(f"the file is empty; write settings into it, or unset {field}")
     try:
-        # From bytes, json tells UTF-8 from UTF-16 by itself, and skips a byte order mark.
-        content = json.loads(data, object_pairs_hook=_unique_keys)
-    except UnicodeDecodeError as error:
-        raise unusable("the file is neither UTF-8 nor UTF-16 text; save it as UTF-8") from error
+        content = json.loads(data.decode("utf-8-sig"), object_pairs_hook=_unique_keys)
     except (ValueError, RecursionError) as error:
-        raise unusable(f"the file is not valid JSON ({error}); correct it") from error
+        raise unusable(f"the file is not valid JSON in UTF-8 ({error}); correct it, and save it as UTF-8") from error
     if not isinstance(content, dict):
         raise unusable('the file must hold one JSON object, like {"master_server_address": "10.0.0.7:50051"}')
     return content

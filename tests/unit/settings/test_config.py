@@ -432,11 +432,17 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
         assert refused({}, {"MOONCAKE_CONFIG_PATH": path}).value == path
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_a_file_is_read_in_the_form_in_which_an_editor_saves_it(encoding: str, tmp_path: Path) -> None:
     text = '{\r\n  "cache_prefix": "é",\r\n  "breaker_failures": 7.0\r\n}\r\n\r\n'
     settings = load_settings({}, settings_file(tmp_path, text.encode(encoding)))
     assert (settings.cache_prefix, settings.breaker_failures) == ("é", 7)
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "latin-1"])
+def test_a_file_in_another_encoding_is_refused_with_the_remedy(encoding: str, tmp_path: Path) -> None:
+    environ = settings_file(tmp_path, '{"cache_prefix": "é"}'.encode(encoding))
+    assert "save it as UTF-8" in refused({}, environ).remedy
 
 
 TOO_DEEP, TOO_LARGE = b"[" * 60_000, b"{}" + b" " * (2 << 20)
