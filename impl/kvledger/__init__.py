@@ -6,9 +6,5 @@ errors, the interface of a tier and the rules of eviction. `cli/` and `analysis/
 imports. Each folder's `__init__.py` says what belongs there.
 """
 
-from kvledger import _moved
-
 __all__ = ["__version__"]
 __version__ = "0.9.0"
-
-_moved.install()

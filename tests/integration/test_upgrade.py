@@ -16,9 +16,8 @@ from kvledger.local_store import attachment
 from kvledger.protocol import Kind, Result
 from kvledger_conformance import __main__ as suite
 from kvledger_conformance.engine.compat import STATE
-from tests.integration.old_programs import for_2cf16f75, for_1175ceb7
 from tests.support.commands import kvledger
-from tests.support.earlier import changed_fields, run_with
+from tests.support.earlier import run_with
 from tests.support.fleets import ALL_HIT, NO_HIT, empty_memory, serve_all
 from tests.support.formats import writing_format_1
 from tests.support.live import live_engine, on_embedded
@@ -412,61 +411,6 @@ with live_engine(types.SimpleNamespace(master_address=""), connector=Connector, 
 def test_a_running_engine_hits_and_joins_a_new_store_after_an_upgrade_in_place(tmp_path, tmp_path_factory, commit):
     today = Path(attachment.__file__).parents[1]
     run_with(commit, tmp_path_factory.mktemp("old"), "-c", ENGINE_DURING_AN_UPGRADE, today, tmp_path)
-
-
-@until(36)
-@pytest.mark.parametrize("commit", LATEST)
-def test_the_commands_read_earlier_request_logs_and_event_traces(tmp_path, tmp_path_factory, commit):
-    program = Path(__file__).with_name("old_programs") / f"for_{RELEASE_0_6}.py"  # it runs on later releases, too
-    run_with(commit, tmp_path_factory.mktemp("old"), program, tmp_path)
-    earlier = json.loads((tmp_path / "kvledger plan, records.json").read_bytes())
-    today = json.loads(kvledger("plan", tmp_path / "records", "--disk=64MiB", "--sizes=1MiB", "--json").stdout)
-    assert (today["warnings"], today["idle_gaps"]) == (earlier.pop("warnings"), earlier.pop("idle_gaps", []))
-    parts = [(earlier.pop("today"), today["today"]), (earlier.pop("sizes")[0], today["sizes"][0]), (earlier, today)]
-    parts.append((earlier.pop("other_routing", {}), today["other_routing"]))  # 0.6.0 has none
-    for before, now in parts:
-        assert {name: now[name] for name in before} == pytest.approx(before)
-    assert json.loads(kvledger("explain", tmp_path / "records", "--json").stdout)["requests"] == 2
-
-    shown = [kvledger("trace", "show", file, "-o", tmp_path / "page.html") for file in (tmp_path / "events").iterdir()]
-    assert [one.exit_code for one in shown] == [0, 0]
-
-
-@until(36)
-@pytest.mark.parametrize("commit", [RELEASE_0_7, RELEASE_0_8])
-def test_keyed_request_logs_are_explained_alike_and_their_seed_keys_todays_logs(tmp_path, tmp_path_factory, commit):
-    run_with(commit, tmp_path_factory.mktemp("old"), for_1175ceb7.__file__, tmp_path)
-    earlier = json.loads((tmp_path / "kvledger explain, tenants.json").read_bytes())
-    today = json.loads(kvledger("explain", tmp_path / "records", "--by-tenant", "--json").stdout)
-    assert changed_fields("kvledger explain, tenants", today) == set()
-    for name in ("requests", "prompt_tokens", "computed_tokens", "engines", "simulated", "warnings"):
-        assert today[name] == earlier[name], name
-    for before, now in zip(earlier["causes"] + earlier["changes"], today["causes"] + today["changes"], strict=True):
-        assert before.items() <= now.items()
-    assert today["verdict"]["position"] == earlier["verdict"]["position"]
-
-    # The store has stopped, so only the file record-seed can give a new engine the key of those logs.
-    with for_1175ceb7.local_store(tmp_path) as store, for_1175ceb7.logging_engine(store, tmp_path) as engine:
-        engine.serve("again", for_1175ceb7.PROMPTS[0])
-    lines = [json.loads(line) for file in (tmp_path / "records").iterdir() for line in file.read_text().splitlines()]
-    first, *_, last = sorted(lines, key=lambda line: line["timestamp"])
-    assert first["engine"] != last["engine"]
-    assert (first["key"], first["hash_ids"][:-1]) == (last["key"], last["hash_ids"][:-1])  # the last id is random
-    for name in ("fine_ids", "marks"):
-        assert first["prefill"][name] == last["prefill"][name], name
-    for command in ("explain", "plan"):
-        report = json.loads(kvledger(command, tmp_path / "records", "--json").stdout)
-        assert (report["requests"], report["warnings"]) == (earlier["requests"] + 1, [])
-
-
-@until(36)
-def test_request_logs_of_0_8_keep_their_write_policy(tmp_path, tmp_path_factory):
-    run_with(RELEASE_0_8, tmp_path_factory.mktemp("old"), for_2cf16f75.__file__, tmp_path)
-    for command, option, fields in (("explain", "--by-tenant", "causes"), ("plan", "--sizes=1MiB", "today")):
-        earlier = json.loads((tmp_path / f"kvledger {command}, write-back.json").read_bytes())
-        today = json.loads(kvledger(command, tmp_path / "records", option, "--json").stdout)
-        assert changed_fields(f"kvledger {command}, write-back", today) == set()
-        assert today[fields] == earlier[fields]
 
 
 SUITE_OF_0_8 = """

@@ -5,10 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from kvledger._legacy import OldHits, needed_by_writer, other_writers
 from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form, Heads, KeySpace
-from kvledger.observe.meter import Meter
 from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, Place
 from tests.support.database import Database
@@ -81,15 +79,6 @@ def test_the_last_answer_about_a_block_says_where_it_is(tmp_path):
     for name in query.names:
         query.note(name)
     assert [name for name in NAMES if lookup.place(name).tier] == NAMES[1:3]
-
-
-def test_the_names_of_an_earlier_release_still_work():
-    lookup = Lookup(NAMES, "e", 0.0, found=2, places={NAMES[1]: Place(Form(1, 1))})
-    keys = [key for one in needed_by_writer(lookup, 2, other_writers(KEYS, 2)) for key in one.keys(KEYS)]
-    assert keys == [*stored(0), "kvl1@n.e@r0of1@g0@01"]
-    old = OldHits(KEYS, Meter(), float)
-    old.found(keys[:1])
-    assert [old.loaded(NAMES) for _ in range(2)] == [NAMES[:1], []]
 
 
 @pytest.mark.parametrize(("is_writable", "found"), [(True, [1, 1, 0, 0]), (False, [1, 1, 0, -900])])
