@@ -25,7 +25,6 @@ from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import give_up_sharing, share_heads
 from kvledger.cache.token_data import without_unsafe_loads
-from kvledger.disk.place import folder_path
 from kvledger.errors import UnsupportedError
 from kvledger.identity.agreement import agreed_facts
 from kvledger.identity.foreign_code import code_facts
@@ -49,6 +48,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.config import Settings
+from kvledger.settings.paths import folder_path
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings

@@ -21,6 +21,7 @@ from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.selftest import self_test
 from kvledger.protocol import Job, Kind, Prefetches, StepPlan, Use
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.kinds import disk_tier
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.watched import file_of
 
@@ -64,7 +65,7 @@ class Tiers:
     def __init__(self, root: Path, objects, client, exits: contextlib.ExitStack, answers=lambda: True):
         self.objects, self.client, self._answers = objects, client, answers
         self.settings = replace(SETTINGS, disk_dir=str(root))
-        self.folder = self.settings.disk_tier()
+        self.folder = disk_tier(self.settings)
         stand_ins = {
             "mooncake.native.MooncakeClient.connect": lambda *_, **__: client,
             "mooncake.join.master_answers": lambda *_: answers(),
@@ -152,7 +153,7 @@ class TieredRank(BareRank):
             CACHE_BLOCKS,
             clock=clock,
             health=health,
-            tiers=[settings.disk_tier()],
+            tiers=[disk_tier(settings)],
         )
 
     def _job(self, kind, names, **fields) -> Job:

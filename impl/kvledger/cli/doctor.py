@@ -50,6 +50,7 @@ from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
 from kvledger.settings.loading import load_settings
+from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
@@ -583,7 +584,7 @@ def disk(settings: Settings) -> Findings:
     name = settings.disk_dir or (shared_folder(settings) if inherits else None)
     if name is None:
         return
-    root = place.folder_path(name)
+    root = folder_path(name)
     state = disk_check.examine(root)
     if state.problem:
         yield _wrong(f"disk_dir = {root}: {state.problem}")

@@ -37,6 +37,7 @@ from kvledger.runtime.background import call_within
 from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.kinds import disk_tier
 
 LOOK_S = 0.5
 """Between two looks whether the store is still there."""
@@ -120,7 +121,7 @@ def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
     """The local store only remembers its folder, so the command sets the folder's limit, and looks at the folder."""
     if not info.disk or info.ssd_tier:
         return info
-    if settings.disk_size and (folder := settings.disk_tier()):
+    if settings.disk_size and (folder := disk_tier(settings)):
         with contextlib.suppress(OSError):  # the check names the problem
             call_within("disk check", lambda: (folder.root / TOP).is_dir() and folder.open(), disk_check.TIMEOUT_S)
     return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
 from kvledger.disk.layout import TOP
-from kvledger.disk.place import folder_path
 from kvledger.disk.tenants import as_seen_by
 from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
@@ -20,6 +19,7 @@ from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
+from kvledger.settings.paths import folder_path
 from kvledger.tier import Rows, Tier
 from kvledger.tiers.kinds import tiers_of
 

@@ -1,29 +1,11 @@
-"""Reads `disk_dir` as people write it, and says what is wrong with the place."""
+"""Says which kind of file system `disk_dir` is on, and what is wrong with that place."""
 
-import re
 from pathlib import Path
-from urllib.parse import unquote
 
 IN_MEMORY = ("tmpfs", "ramfs")
 NETWORKED = ("nfs", "ceph", "lustre", "cifs", "smb", "gpfs", "beegfs", "weka", "fuse.", "9p", "virtiofs")
 """The beginnings of types in /proc/self/mounts."""
 _MOUNTS = Path("/proc/self/mounts")
-_SCHEME = re.compile(r"[A-Za-z][\w+.-]*://")
-_LIST = re.compile(r"^\s*\[|[,;:]\s*(/|~/)")
-
-
-def folder_path(text: str) -> Path:
-    """The absolute path that `disk_dir` names. Does not touch the disk. Raises ValueError with the remedy."""
-    if local := re.fullmatch(r"file:(?://(?:localhost)?)?(/(?!/).*)", text):
-        text = unquote(local[1])
-    elif _SCHEME.match(text):
-        raise ValueError("name a directory of this host, such as /mnt/ssd/kvledger; mount a remote volume first")
-    if _LIST.search(text):
-        raise ValueError("name one directory; to use several disks, join them in one file system (RAID 0 or LVM)")
-    try:
-        return Path(text).expanduser().absolute()
-    except RuntimeError as error:
-        raise ValueError("this home directory is unknown; write the whole path") from error
 
 
 def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:

@@ -25,7 +25,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
-from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import earlier_daemon, known_folders, restart
 from kvledger.local_store.daemon_socket import (
@@ -53,6 +52,7 @@ from kvledger.runtime.times import (
 )
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.settings.paths import folder_path
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,6 @@ from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvledger.disk.place import folder_path
 from kvledger.identity.ranks import Ranks
 from kvledger.mooncake.master_metrics import Space
 from kvledger.observe.observer import Observer
@@ -18,6 +17,7 @@ from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
+from kvledger.settings.paths import folder_path
 from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue.engine import Engine
 

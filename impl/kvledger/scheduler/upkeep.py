@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvledger.disk.place import folder_path
 from kvledger.mooncake.master_metrics import Space
 from kvledger.protocol import Job, Settled, Use
 from kvledger.scheduler import receipts
@@ -27,6 +26,7 @@ from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.uses import Uses
+from kvledger.settings.paths import folder_path
 from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import writes
 

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from kvledger.disk.place import folder_path
-from kvledger.disk.tier import DiskTier
 from kvledger.settings import config_values
 from kvledger.settings.declaration import Declaration, Group, Hits, SkippedUnless, declarations_of, setting
 from kvledger.settings.secret_text import shown_path
@@ -719,12 +717,6 @@ class Settings:
         """Direct transfers need their self-test on the KV blocks, which cannot run beside requests."""
         is_wanted = self.start_without_store and not self.require_store
         return is_wanted and not self.uses_local_store and not self.is_direct
-
-    def disk_tier(self) -> DiskTier | None:
-        """The disk tier, if `disk_dir` is set. Does not touch the disk."""
-        if self.disk_dir is None:
-            return None
-        return DiskTier(folder_path(self.disk_dir), self.disk_size, default_size=self.inherited_disk_size)
 
     @property
     def rank_buffer_bytes(self) -> int:

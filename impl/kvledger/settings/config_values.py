@@ -12,7 +12,7 @@ import math
 import re
 from collections.abc import Callable
 
-from kvledger.disk.place import folder_path
+from kvledger.settings.paths import folder_path
 from kvledger.settings.secret_text import MAKE_ONE, is_secret_itself
 
 P2P_HANDSHAKE = "P2PHANDSHAKE"

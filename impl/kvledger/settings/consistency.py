@@ -2,10 +2,10 @@
 
 import dataclasses
 
-from kvledger.disk.place import folder_path
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
 from kvledger.settings.config import Settings
+from kvledger.settings.paths import folder_path
 
 
 def consistent(settings: Settings) -> Settings:

@@ -28,6 +28,7 @@ from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.kinds import disk_tier
 from tests.support.limits import HANG_S
 from tests.support.watched import file_of
 
@@ -361,7 +362,7 @@ class TestPlace:
         "written", ["/mnt/my ssd", "file:///mnt/my%20ssd", "file://localhost/mnt/my ssd", " /mnt/my ssd/"]
     )
     def test_a_folder_is_read_as_people_write_it(self, written):
-        assert str(load_settings({"disk_dir": written}, {}).disk_tier().root) == "/mnt/my ssd"
+        assert str(disk_tier(load_settings({"disk_dir": written}, {})).root) == "/mnt/my ssd"
 
     @pytest.mark.parametrize(
         "written", ["/a,/b", "/a:/b", "/a; /b", '["/a", "/b"]', "s3://bucket", "file://host/a", ["/a"]]

@@ -30,6 +30,7 @@ from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
 from kvledger.settings.secret_file import read_secrets
+from kvledger.tiers.kinds import disk_tier
 
 SELF_TEST_BYTES = 64 << 20
 """Room for the objects with which an engine tests the store at its start."""
@@ -62,7 +63,7 @@ def config_for_check(
     if settings.write_policy == "write_back":
         say("the check uses write_policy = 'write_through', because it loads each prompt right after computing it")
     prefix = PREFIX + secrets.token_hex(8)
-    disk = settings.disk_tier()
+    disk = disk_tier(settings)
     if disk is not None and disk.is_read_only():
         say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None
