@@ -22,9 +22,9 @@ from typing import Any
 from unittest import mock
 
 from bench.harness import Findings, Options
-from kvledger.disk.tier import DiskTier
-from kvledger.disk.usage import OWN_BYTES, cost
-from kvledger.tier import Stored
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
+from kvledger.tiers.interface import Stored
 
 FILES, BLOCKS, STATE_FILES, TURNS = 24_000, 60, 6, 4
 """A turn writes so many blocks and one state, and a prompt has so many turns."""

@@ -6,7 +6,7 @@ from typing import Any
 from unittest import mock
 
 from bench.gpu import Timetable, sleep_until
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 
 
 class Disk:

@@ -12,7 +12,7 @@ from bench.engine import BenchEngine
 from bench.folder.stores import with_folder
 from bench.harness import KVLEDGER, Options
 from bench.prompts import prompt_of
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 
 FILES, QUICK_FILES = 1_000_000, 10_000
 PROGRESS_FILES = 100_000

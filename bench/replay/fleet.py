@@ -19,8 +19,8 @@ from bench.replay.models import MODELS
 from bench.simulated.engine import SimulatedEngine, Times
 from bench.simulated.store import SimulatedStore, simulated_store
 from harness.progress import Progress, child_main
-from kvledger.disk.limit import OWN_BYTES, PAGE
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
+from kvledger.tiers.disk.limit import OWN_BYTES, PAGE
 
 MEMORY_BESIDE_FOLDER = 256 << 20
 TIMES = Times(step_s=0.0, token_s=0.002 / BLOCK)

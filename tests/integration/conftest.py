@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, ensure_local_store, running_local_store
 from kvledger.local_store.master import end_master, start_master
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support import clients
 from tests.support.ranks import Rank
 

@@ -12,13 +12,13 @@ import torch
 
 from kvledger.cli import disk_check, doctor
 from kvledger.cli.verify.store import config_for_check
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import list_keys, running_local_store
 from kvledger.plugin import NAME
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
@@ -239,7 +239,7 @@ def test_a_clear_during_an_upgrade_says_that_the_old_store_has_no_lock(folder, s
 
 
 def test_clear_removes_nothing_while_a_copy_runs(folder, monkeypatch):
-    monkeypatch.setattr("kvledger.disk.tier.CLEAR_WAIT_S", 0.05)
+    monkeypatch.setattr("kvledger.tiers.disk.tier.CLEAR_WAIT_S", 0.05)
     with folder.copying():
         result = kvledger("clear", "team@ns", "--yes", "--disk-dir", folder.root)
     assert (result.exit_code, "has held this lock" in result.output, len(keys_in(folder))) == (1, True, 6)

@@ -11,10 +11,10 @@ import pytest
 
 from kvledger.cli import doctor, gauges
 from kvledger.cli.verify.store import Store
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import list_keys, show_local_store
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.commands import kvledger
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import running, wait_until

@@ -8,15 +8,15 @@ import pytest
 
 from harness.cluster import running_master
 from kvledger.cli import stored
-from kvledger.disk.candidates import Candidate
-from kvledger.disk.limit import OWN_BYTES, cost
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import parse_key
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.observe import metrics
 from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer
+from kvledger.tiers.disk.candidates import Candidate
+from kvledger.tiers.disk.limit import OWN_BYTES, cost
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.support import clients
 from tests.support.limits import HANG_S

@@ -11,9 +11,9 @@ import pytest
 
 from harness.cluster import running_cluster
 from harness.faults import Fault
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support import live
 from tests.support.live import live_engine, on_embedded
 from tests.support.processes import wait_until

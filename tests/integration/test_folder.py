@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.fleets import faults_of, keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded

@@ -8,9 +8,9 @@ import time
 import pytest
 
 from harness.cluster import running_cluster
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import StoreError
 from kvledger.observe import metrics
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.commands import kvledger
 from tests.support.limits import HANG_S
 from tests.support.live import live_engine

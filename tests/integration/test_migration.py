@@ -8,13 +8,13 @@ from concurrent.futures import wait
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
 from kvledger.mooncake.ssd_folder import claim, claim_in
 from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with
 from tests.support.limits import HANG_S
@@ -66,7 +66,7 @@ finally:
 """
 KILLED_MIGRATION = """
 import os, pathlib, signal, sys
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.local_store.migration import migrate
 
 steps_left = int(sys.argv[2])
@@ -189,7 +189,7 @@ def test_a_small_folder_keeps_the_youngest_objects(root):
 
 
 def test_no_clear_begins_while_the_migration_writes_a_file(root, monkeypatch):
-    monkeypatch.setattr("kvledger.disk.tier.CLEAR_WAIT_S", 0.0)
+    monkeypatch.setattr("kvledger.tiers.disk.tier.CLEAR_WAIT_S", 0.0)
     write_all = DiskTier.write_all
 
     def write_beside_a_clear(*arguments, **options):

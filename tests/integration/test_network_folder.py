@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import running_local_store
 from kvledger.runtime.clock import running_time
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support import clients
 from tests.support.cephfs import running_cephfs
 from tests.support.commands import kvledger

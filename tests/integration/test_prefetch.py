@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_overtaking import add
 from tests.support.fleets import faults_of, random_prompt

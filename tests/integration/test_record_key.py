@@ -15,7 +15,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.scheduler.record.key import RecordKey
 from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
 

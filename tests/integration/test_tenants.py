@@ -7,7 +7,6 @@ import pytest
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cli.verify.store import Store
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace, tenant_tag
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake import tenant_check
@@ -16,6 +15,7 @@ from kvledger.observe import metrics
 from kvledger.observe.store_size import say_store_size
 from kvledger.observe.store_watch import space_of, watch_store
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
 from tests.support.earlier import run_with

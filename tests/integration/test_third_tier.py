@@ -6,7 +6,7 @@ from errno import EIO
 
 import pytest
 
-from kvledger.tier import Rows, Stored
+from kvledger.tiers.interface import Rows, Stored
 from kvledger.tiers.kinds import KINDS
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger

@@ -1,4 +1,4 @@
-"""What `kvledger/tier.py` demands of every tier. A new tier needs one entry in `CASES`."""
+"""What `kvledger/tiers/interface.py` demands of every tier. A new tier needs one entry in `CASES`."""
 
 import contextlib
 import mmap
@@ -15,7 +15,7 @@ import pytest
 from kvledger.keys import KeySpace
 from kvledger.local_store.ports import free_ports
 from kvledger.settings.loading import load_settings
-from kvledger.tier import Rows, Stored, Tier
+from kvledger.tiers.interface import Rows, Stored, Tier
 from kvledger.tiers.kinds import KINDS, tiers_of
 from tests.support.clients import connect
 from tests.support.database import Database, database_file

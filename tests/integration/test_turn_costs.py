@@ -6,11 +6,11 @@ from collections import Counter
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form
 from kvledger.protocol import Ledger, selection
 from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.retention import renewer
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until

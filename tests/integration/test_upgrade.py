@@ -9,11 +9,11 @@ from typing import Any
 import psutil
 import pytest
 
-from kvledger.disk.limit import OWN_BYTES, cost
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import Heads, KeySpace
 from kvledger.local_store import attachment
 from kvledger.protocol import Kind, Result
+from kvledger.tiers.disk.limit import OWN_BYTES, cost
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance import __main__ as suite
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
@@ -242,7 +242,7 @@ def test_objects_hit_as_many_tokens_as_they_did_with_their_release(store, tmp_pa
 
 WRITER_OF_0_5 = """
 import pathlib, sys
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 (folder := DiskTier(pathlib.Path(sys.argv[1]))).open()
 key = "kvl2@ns@r0@g0@{:04x}".format
 assert folder.read(key(98)) == bytes(200_000) and folder.touch(key(98))

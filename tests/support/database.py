@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from errno import EIO
 from pathlib import Path
 
-from kvledger.tier import Answer, Entry, Rows, Stored, Tier
+from kvledger.tiers.interface import Answer, Entry, Rows, Stored, Tier
 
 
 class Database(Tier):

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from kvledger.tier import Answer, Rows, Stored, Tier
+from kvledger.tiers.interface import Answer, Rows, Stored, Tier
 
 
 class DictTier(Tier):

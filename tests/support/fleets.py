@@ -9,8 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import LocalStore
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.live import PROMPT, LiveEngine, live_engine, on_embedded
 from tests.support.secret_files import write_secrets
 from tests.support.stores import put_bytes

@@ -75,10 +75,10 @@ class Tiers:
             "cli.masters.tenants_if_told": lambda _: None,
             "cli.clearing.capacities": lambda _: {},
             # On a busy host the folder would seem distant, and would get further threads.
-            "disk.distance.Distance.in_flight": lambda *_: 1,
+            "tiers.disk.distance.Distance.in_flight": lambda *_: 1,
             # A search of all 256 subfolders would take most of a test's time.
-            "disk.layout.SUBFOLDERS": 2,
-            "disk.tier.SUBFOLDERS": 2,
+            "tiers.disk.layout.SUBFOLDERS": 2,
+            "tiers.disk.tier.SUBFOLDERS": 2,
             "worker.memory.staging.memory_available": lambda: 1 << 30,
         }
         for name, stand_in in stand_ins.items():

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from kvledger.observe.meter import Meter
 from kvledger.settings.loading import load_settings
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 
 DEFAULTS = load_settings({}, {})
 

@@ -8,8 +8,8 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from harness.memory_store import MemoryStore
+from kvledger import watched_tier as watched_module
 from kvledger.cli import disk_check
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.mooncake import join, selftest
 from kvledger.mooncake.codes import Code
@@ -25,7 +25,7 @@ from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.settings.loading import load_settings
 from kvledger.tiers import old_store
-from kvledger.tiers import watched as watched_module
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.kinds import tiers_of
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S

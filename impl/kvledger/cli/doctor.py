@@ -29,7 +29,6 @@ from typing import Any, ParamSpec
 from kvledger import __version__
 from kvledger.cli import disk_check, master_flags, stored
 from kvledger.cli.stored_files import shared_folder
-from kvledger.disk import place
 from kvledger.errors import ConfigError, KvledgerError, SetupError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
@@ -55,6 +54,7 @@ from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
 from kvledger.settings.transfer_config import READ_BY_VLLM, check_transfer_config, children_of, expandable_variable
+from kvledger.tiers.disk import place
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""

@@ -17,7 +17,6 @@ from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import read_config, storage_node_settings
 from kvledger.cli.probe import write_status
-from kvledger.disk.layout import TOP
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners, restart
 from kvledger.local_store.attachment import (
@@ -37,6 +36,7 @@ from kvledger.runtime.background import call_within
 from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.kinds import disk_tier
 
 LOOK_S = 0.5

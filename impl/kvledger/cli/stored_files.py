@@ -8,9 +8,6 @@ from functools import partial
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
-from kvledger.disk.layout import TOP
-from kvledger.disk.tenants import as_seen_by
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.local_store import known_folders, migration, restart
@@ -20,7 +17,10 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
-from kvledger.tier import Rows, Tier
+from kvledger.tiers.disk.layout import TOP
+from kvledger.tiers.disk.tenants import as_seen_by
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Rows, Tier
 from kvledger.tiers.kinds import tiers_of
 
 CLOSE_WAIT_S = 5.0

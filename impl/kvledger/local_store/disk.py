@@ -15,7 +15,6 @@ from collections.abc import Mapping, MutableMapping
 from concurrent.futures import Future
 from pathlib import Path
 
-from kvledger.disk.space import MOST_BY_DEFAULT, Space
 from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
@@ -23,6 +22,7 @@ from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.runtime.times import FLUSH_S
 from kvledger.settings.config import Settings
+from kvledger.tiers.disk.space import MOST_BY_DEFAULT, Space
 
 logger = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.disk import layout
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import DEFAULT_TENANT, FORMATS, tenant_tag
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_files import Bucket, StoredObject, buckets_in
 from kvledger.runtime.clock import real_time, running_time
+from kvledger.tiers.disk import layout
+from kvledger.tiers.disk.tier import DiskTier
 
 logger = logging.getLogger(__name__)
 

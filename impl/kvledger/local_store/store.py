@@ -7,7 +7,6 @@ from concurrent.futures import wait
 from dataclasses import replace
 from pathlib import Path
 
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -26,6 +25,7 @@ from kvledger.runtime.times import (
     FLUSH_S,
 )
 from kvledger.settings.config import Settings
+from kvledger.tiers.disk.tier import DiskTier
 
 
 class Store:

@@ -22,7 +22,7 @@ from kvledger.runtime.times import STORE_READ_EVERY_S
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.settings.place import is_loopback
-from kvledger.tier import Figures
+from kvledger.tiers.interface import Figures
 
 logger = logging.getLogger(__name__)
 

@@ -18,8 +18,8 @@ from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
 from kvledger.settings.paths import folder_path
-from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue.engine import Engine
+from kvledger.watched_tier import WatchedTier
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

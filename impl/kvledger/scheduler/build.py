@@ -26,10 +26,10 @@ from kvledger.scheduler.side import SchedulerSide
 from kvledger.scheduler.upkeep import Store
 from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
-from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue.engine import Engine
 from kvledger.vllm_glue.nan_outputs import watch_outputs
 from kvledger.vllm_glue.writes import recompute_failed_loads
+from kvledger.watched_tier import WatchedTier
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig

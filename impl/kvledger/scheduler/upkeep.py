@@ -27,8 +27,8 @@ from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.uses import Uses
 from kvledger.settings.paths import folder_path
-from kvledger.tiers.watched import WatchedTier
 from kvledger.vllm_glue import writes
+from kvledger.watched_tier import WatchedTier
 
 if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput

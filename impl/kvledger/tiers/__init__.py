@@ -1,4 +1,4 @@
-"""What all tiers below the store's memory share: their list, and the wrapper that watches each call.
+"""The tiers below the store's memory: their interface, their list, the disk tier and the old store of an upgrade.
 
-The old store of an upgrade is here, too. `kvledger/tier.py` is the interface of a tier, and `disk/` is the disk tier.
+Begin with `interface.py`. An engine calls each tier through `kvledger/watched_tier.py`, which adds health and metrics.
 """

@@ -2,11 +2,11 @@
 
 from collections.abc import Callable
 
-from kvledger.disk.tenants import as_seen_by
-from kvledger.disk.tier import DiskTier
 from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
-from kvledger.tier import Tier
+from kvledger.tiers.disk.tenants import as_seen_by
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Tier
 from kvledger.tiers.old_store import Join, OldStore
 
 

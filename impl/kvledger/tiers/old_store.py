@@ -11,7 +11,7 @@ from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_missing
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.ssd_parts import PartReader
 from kvledger.settings.config import Settings
-from kvledger.tier import Answer, Rows, Tier
+from kvledger.tiers.interface import Answer, Rows, Tier
 
 Join = Callable[[Settings], StoreClient]
 

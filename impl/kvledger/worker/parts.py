@@ -19,9 +19,9 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.silence import Silence
 from kvledger.runtime.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.settings.config import Settings
-from kvledger.tier import Tier
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.compat import StateParts
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.fence import Fence, record_fence
 from kvledger.worker.memory.budget import beside_gpu
 from kvledger.worker.memory.checksum import make_checksum

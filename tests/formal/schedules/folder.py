@@ -2,7 +2,7 @@
 
 import errno
 
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 from tests.formal.schedules.store import HANG_S, Transfer, block_of
 
 

@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path
 from unittest import mock
 
-from kvledger.disk import tier as folder_module
-from kvledger.disk.tier import DiskTier
 from kvledger.protocol import Kind
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
+from kvledger.tiers.disk import tier as folder_module
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory.copy_loop import compiled_loop
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import NoSlotError
@@ -34,19 +34,19 @@ from tests.formal.schedules.tier_store import Client, ClientError
 from tests.formal.schedules.turns import Turns
 from tests.support.tiers import TieredRank, Tiers, damaged, key, kv, stored
 
-OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest disk.locks worker.transfer.keeper.copies
+OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest tiers.disk.locks worker.transfer.keeper.copies
 worker.transfer.keeper.errands worker.transfer.keeper.prefetcher worker.transfer.keeper.writes"""
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
 TIMES = {
-    "disk.tier.CLEAR_WAIT_S": 1.5,
-    "disk.locks._FIRST_PAUSE_S": 0.1,
-    "disk.locks._LONGEST_PAUSE_S": 0.1,
+    "tiers.disk.tier.CLEAR_WAIT_S": 1.5,
+    "tiers.disk.locks._FIRST_PAUSE_S": 0.1,
+    "tiers.disk.locks._LONGEST_PAUSE_S": 0.1,
     "mooncake.reconnecting.JOIN_AGAIN_S": 0.2,
     "worker.transfer.keeper.errands.POLL_S": 0.1,
     "worker.transfer.keeper.prefetcher.POLL_S": 0.1,
     "worker.transfer.keeper.writes.POLL_S": 0.1,
-    "tiers.watched.WRITE_REST_S": 0.2,
+    "watched_tier.WRITE_REST_S": 0.2,
 }
 """Shorter waits and fewer polls, so that a run is short."""
 TIERS = ("memory", "folder")
@@ -126,7 +126,7 @@ class TierRun:
         for name, virtual in turns.modules().items():
             yield from (mock.patch.object(one, name, virtual) for one in MODULES + TRACED if hasattr(one, name))
         yield from (mock.patch(f"kvledger.{name}", seconds) for name, seconds in TIMES.items())
-        yield mock.patch("kvledger.tiers.watched.Health", partial(Health, clock=lambda: turns.now))
+        yield mock.patch("kvledger.watched_tier.Health", partial(Health, clock=lambda: turns.now))
         yield contextlib.redirect_stdout(io.StringIO())
         yield contextlib.redirect_stderr(io.StringIO())
         for name in ("read_file", "fill_file"):

@@ -103,7 +103,7 @@ def kept_window():
 
 def superseded_first():
     """A full folder deletes a superseded state before all other files."""
-    return mock.patch("kvledger.disk.candidates.goes_first", return_value=True)
+    return mock.patch("kvledger.tiers.disk.candidates.goes_first", return_value=True)
 
 
 def early_load():

@@ -9,11 +9,11 @@ from unittest import mock
 from harness.faults import Fault, FaultyStore, Gate
 from kvledger.assembly import Parts
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe.savings import TokenTime
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.tiers.disk.tier import DiskTier
 
 STORE_FAULTS = []
 

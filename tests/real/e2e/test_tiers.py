@@ -9,11 +9,11 @@ import pytest
 
 from harness.cluster import running_cluster
 from harness.serving import ANSWER_TIMEOUT_S
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.processes import wait_until
 from tests.support.tiny_servers import TOLERANCE, TinyModel, ask, assert_same_answer
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 from harness.audit import store_client
 from kvledger.ageing import goes_first
-from kvledger.disk.layout import SUBFOLDERS
-from kvledger.disk.tier import DiskTier
 from kvledger.local_store.attachment import show_local_store
 from kvledger.local_store.master import WATERMARK
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.layout import SUBFOLDERS
+from kvledger.tiers.disk.tier import DiskTier
 from tests.simulated.published.client import STORE_BYTES
 
 OBJECT_BYTES = 4 << 20

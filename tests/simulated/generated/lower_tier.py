@@ -17,7 +17,7 @@ from kvledger.keys import is_note
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.loading import load_settings
-from kvledger.tier import Rows, Stored
+from kvledger.tiers.interface import Rows, Stored
 from kvledger.tiers.kinds import KINDS
 from tests.simulated.published.client import STORE_BYTES
 from tests.support.database import Database, database_file

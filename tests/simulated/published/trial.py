@@ -19,7 +19,6 @@ from kvledger.cache.floats import plain_floats
 from kvledger.cache.plan import plan_groups
 from kvledger.cache.shared_heads import share_heads
 from kvledger.cli.stored import sizes
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.identity.foreign_code import foreign_code
 from kvledger.identity.namespace import namespace_facts
@@ -28,6 +27,7 @@ from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.simulated.published.catalog import ENGRAM, MODELS, Deployment
 from tests.simulated.published.engine import Engine, child_of
 from tests.simulated.published.model import Model, build_model, engine_config

@@ -4,11 +4,11 @@ import threading
 
 import pytest
 
-from kvledger.disk.space import Space
 from kvledger.errors import ConfigError
 from kvledger.local_store.disk import CHECK_S, MOST_BY_DEFAULT, SLOW_S, Disk, disk_root
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.space import Space
 from tests.support.limits import HANG_S
 
 GIB = 1 << 30

@@ -10,11 +10,11 @@ from collections.abc import Iterable, Iterator
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.master_metrics import http_address, read_space
 from kvledger.observe import metrics, store_watch
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.limits import HANG_S
 
 PAGE = b"HTTP/1.0 200 OK\r\n\r\nmaster_total_capacity_bytes 100\n"

@@ -17,9 +17,9 @@ from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here
-from kvledger.tier import Rows
+from kvledger.tiers.interface import Rows
 from kvledger.tiers.kinds import tiers_of
-from kvledger.tiers.watched import KEYS_PER_READ, WatchedTier
+from kvledger.watched_tier import KEYS_PER_READ, WatchedTier
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until

@@ -14,7 +14,7 @@ from kvledger.keys import KeySpace, Note
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.conversations.turns import Turn
-from kvledger.tier import Stored, Tier
+from kvledger.tiers.interface import Stored, Tier
 
 
 class Notes:

@@ -25,7 +25,7 @@ from kvledger.scheduler.conversations.last_uses import LastUses
 from kvledger.scheduler.conversations.notes import Notes
 from kvledger.scheduler.conversations.removals import Removals
 from kvledger.scheduler.conversations.turns import Turn
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 
 MOST_TURNS = 512
 """While the store or a tier hangs, the oldest turns above this number are dropped."""

@@ -9,8 +9,8 @@ from itertools import cycle, islice, takewhile
 
 from kvledger.keys import KeySpace
 from kvledger.scheduler.lookup.other_writers import KeyQuery
-from kvledger.tier import Tier
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Tier
+from kvledger.watched_tier import WatchedTier
 
 Search = Generator[list[str], list[bool], Sequence[int]]
 """Yields keys, and is told which the tier has. Returns the numbers of the query's blocks that the tier completes."""

@@ -9,7 +9,7 @@ from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.errors import ProtocolError
 from kvledger.runtime.times import ANSWER_VALID_S
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request

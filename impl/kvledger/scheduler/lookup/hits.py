@@ -21,7 +21,7 @@ from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.stored_again import StoredAgain
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.writes import keep_state_at
 
 if TYPE_CHECKING:

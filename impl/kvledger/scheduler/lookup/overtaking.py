@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from kvledger.scheduler.lookup.hit_state import HitState, Moment
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.engine import Engine
 
 LONG_PREFILL_S = 0.2

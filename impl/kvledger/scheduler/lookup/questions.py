@@ -16,7 +16,7 @@ from typing import NamedTuple
 from kvledger.cache.groups import GroupPlan, Piece
 from kvledger.identity.names import NameOf
 from kvledger.keys import Form
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 
 SCAN_SHARE = 4
 """A scan's next question covers a quarter as many ends as the scan has passed.

@@ -24,7 +24,7 @@ from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.tier import Tier
+from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.compat import skips_hits
 
 if TYPE_CHECKING:

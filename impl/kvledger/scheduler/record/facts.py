@@ -10,7 +10,7 @@ from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn
 from kvledger.scheduler.record.format import Facts
-from kvledger.tier import Rows, Tier
+from kvledger.tiers.interface import Rows, Tier
 
 
 class EngineFacts:

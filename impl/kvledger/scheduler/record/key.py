@@ -20,7 +20,7 @@ from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time
 from kvledger.scheduler.record.key_places import InFile, InMemory, InTier, Place, new_seed
 from kvledger.settings.config import Settings
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 
 logger = logging.getLogger(__name__)
 

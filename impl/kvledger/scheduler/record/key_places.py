@@ -19,8 +19,8 @@ from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.runtime.times import LEASE_S
 from kvledger.settings.config import Settings
-from kvledger.tier import Stored
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Stored
+from kvledger.watched_tier import WatchedTier
 
 SEED_DIGITS = 52
 CHECK_DIGITS = 8

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from msgspec import Struct
 
 from kvledger.protocol import Job, Result
-from kvledger.tier import Stored
+from kvledger.tiers.interface import Stored
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects

@@ -8,7 +8,7 @@ from itertools import repeat
 from kvledger.protocol import Job, Use
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.load_times import LoadTimes

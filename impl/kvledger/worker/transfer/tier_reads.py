@@ -1,7 +1,7 @@
 """Reads a rank's objects from any tier into staging rows. No byte moves after a read, so no row needs a quarantine."""
 
-from kvledger.tier import Answer, Rows
-from kvledger.tiers.watched import KEYS_PER_READ, WatchedTier
+from kvledger.tiers.interface import Answer, Rows
+from kvledger.watched_tier import KEYS_PER_READ, WatchedTier
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.head_ranges import ranges_into_row, source_bytes
 from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects

@@ -10,9 +10,9 @@ from kvledger.analysis.sizing.cache import Cache, Loads
 from kvledger.analysis.sizing.fleet import USABLE
 from kvledger.analysis.sizing.overlaps import find_overlaps
 from kvledger.analysis.sizing.trace import Request
-from kvledger.disk.candidates import Candidate, Candidates
-from kvledger.disk.limit import FULL_FROM
 from kvledger.local_store.master import EVICTION_RATIO, WATERMARK
+from kvledger.tiers.disk.candidates import Candidate, Candidates
+from kvledger.tiers.disk.limit import FULL_FROM
 from tests.support.limits import HANG_S
 from tests.unit.scheduler.conversations.chats import DictFolder, state_key, superseding, turn
 

@@ -9,7 +9,7 @@ from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.scheduler.lookup.below import ask_tiers
 from kvledger.scheduler.lookup.other_writers import KeyQuery
 from kvledger.scheduler.lookup.questions import Lookup
-from kvledger.tiers.watched import KEYS_PER_QUESTION
+from kvledger.watched_tier import KEYS_PER_QUESTION
 from tests.support.dict_tier import DictTier
 from tests.support.limits import HANG_S
 from tests.support.lookups import KEYS

@@ -7,10 +7,10 @@ from functools import partial
 import pytest
 
 from harness.memory_store import MemoryStore
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import SEALED, Heads, KeySpace, mark
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.secret import Secret
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.unit.scheduler.lookup.services import make_service

@@ -5,11 +5,11 @@ import time
 
 import pytest
 
-from kvledger.disk.tier import DiskTier, Stored
 from kvledger.mooncake.codes import Code
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.scheduler.lookup.service import LookupService
+from kvledger.tiers.disk.tier import DiskTier, Stored
 from tests.support.limits import HANG_S
 from tests.support.lookups import KEYS, Store
 from tests.support.watched import for_lookups

@@ -15,7 +15,6 @@ from vllm.v1.request import Request
 
 from harness.memory_store import MemoryStore
 from kvledger.cache.groups import GroupPlan
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ProtocolError
 from kvledger.identity.names import group_names
 from kvledger.keys import Form
@@ -31,6 +30,7 @@ from kvledger.scheduler.lookup.questions import Place
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import ANSWER_VALID_S, RequestLookups
 from kvledger.settings.config import Settings
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.vllm_glue import engine as glue
 from tests.support.clock import FakeClock
 from tests.support.contexts import make_context

@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form, Heads, KeySpace
 from kvledger.scheduler.lookup.other_writers import KeyQuery, find_elsewhere
 from kvledger.scheduler.lookup.questions import Lookup, Place
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.database import Database
 
 KEYS = KeySpace(namespace="n", heads=Heads(4, 2), reads_old=True)

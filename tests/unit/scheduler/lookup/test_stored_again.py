@@ -2,7 +2,6 @@
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
@@ -11,6 +10,7 @@ from kvledger.scheduler.lookup import stored_again
 from kvledger.scheduler.lookup.questions import IN_MEMORY, Place
 from kvledger.scheduler.lookup.stored_again import LOG_EVERY_S, StoredAgain
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.dict_tier import DictTier
 from tests.support.ledgers import make_job
 from tests.support.old_store import JoinedStore

@@ -9,13 +9,13 @@ from unittest import mock
 import pytest
 
 from harness.memory_store import MemoryStore
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.record.facts import EngineFacts
 from kvledger.scheduler.record.format import Facts
 from kvledger.settings.config import Settings
-from kvledger.tier import Stored
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Stored
 from tests.support import plans
 from tests.support.contexts import make_context
 

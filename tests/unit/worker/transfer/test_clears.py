@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import locks
-from kvledger.disk import tier as folder_module
-from kvledger.disk.layout import TOP
-from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.tiers.disk import locks
+from kvledger.tiers.disk import tier as folder_module
+from kvledger.tiers.disk.layout import TOP
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.keeper import copies
 from kvledger.worker.transfer.keeper import writes as slot_writes
 from tests.support.limits import HANG_S

@@ -8,11 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.threads.readers import READERS
 from kvledger.worker.transfer.threads.staged import StagedThreads
 from tests.support.ledgers import make_job

@@ -7,10 +7,10 @@ from unittest import mock
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import tier as folder_module
-from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
+from kvledger.tiers.disk import tier as folder_module
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.keeper import errands
 from kvledger.worker.transfer.keeper import writes as slot_writes
 from tests.support.limits import HANG_S

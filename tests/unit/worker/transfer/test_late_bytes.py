@@ -3,10 +3,10 @@
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import StoreError
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
 from tests.support.limits import HANG_S
 from tests.support.tiers import SETTINGS, kv, stored

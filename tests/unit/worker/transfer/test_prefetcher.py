@@ -5,10 +5,10 @@ import threading
 import pytest
 
 from harness.faults import Fault
-from kvledger.disk import tier as folder_module
-from kvledger.disk.tier import DiskTier
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Result, StepPlan
+from kvledger.tiers.disk import tier as folder_module
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.keeper import copies, prefetcher
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S

@@ -6,13 +6,13 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ProtocolError
 from kvledger.keys import SEALED
 from kvledger.local_store.shared_memory import Located
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory import private_rows
 from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
 from kvledger.worker.transfer.codec import Sealers, decode

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import Form
 from kvledger.protocol import Job, Kind, Prefetches, Result, Use
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.transfer.batch import JobRun
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import TierLoad

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 
 from kvledger.mooncake.codes import is_no_space
 from kvledger.protocol import Job
-from kvledger.tier import Answer
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Answer
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import is_right

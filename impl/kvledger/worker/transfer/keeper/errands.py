@@ -16,7 +16,7 @@ from kvledger.protocol import Job, StepPlan, Use
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.runtime.times import PUT_TIMEOUT_S
 from kvledger.runtime.work_queue import WorkQueue
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.copies import ask_memory, copy_down, copy_up, read_checked

@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 
 from kvledger.runtime.clock import real_time
-from kvledger.tier import Figures, Tier
+from kvledger.tiers.interface import Figures, Tier
 from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
 
 AGED_SHARE, AGED_SHARE_IF_FAR = 1 / 64, 1 / 16

@@ -20,8 +20,8 @@ from itertools import islice
 from kvledger.protocol import Job, Kind, Prefetches, Use
 from kvledger.runtime.clock import real_time, running_time, wait_running
 from kvledger.runtime.times import RENEW_S
-from kvledger.tier import Answer
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Answer
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.copies import ask_memory, copy_up, put_right

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from kvledger.runtime.clock import running_time
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.work_queue import WorkQueue
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.send_queue import SlotBatch
 

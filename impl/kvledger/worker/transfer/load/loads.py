@@ -18,8 +18,8 @@ from functools import partial
 
 from kvledger.protocol import Result
 from kvledger.secret import Secret
-from kvledger.tier import Answer
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.interface import Answer
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
 from kvledger.worker.memory.head_layouts import HeadsByLayer

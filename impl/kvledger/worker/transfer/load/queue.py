@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping
 
 from kvledger.protocol import Job, Kind, Result
-from kvledger.tiers.watched import WatchedTier
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.fence import Fence
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import JobRun

@@ -7,9 +7,9 @@ A thread whose read hangs is not replaced, because its successor would hang on t
 from collections.abc import Callable
 from functools import partial
 
-from kvledger.disk.read_loop import compiled_reads
 from kvledger.runtime.background import WorkerThread
-from kvledger.tiers.watched import WatchedTier
+from kvledger.tiers.disk.read_loop import compiled_reads
+from kvledger.watched_tier import WatchedTier
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.load.loads import TierLoad
 from kvledger.worker.transfer.load.pieces import MOST_BATCHES, LoadPiece, Pieces

@@ -17,8 +17,8 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.silence import SLOWEST_BYTES_PER_S
 from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.settings.loading import load_settings
-from kvledger.tier import Rows, Stored, Tier
-from kvledger.tiers.watched import (
+from kvledger.tiers.interface import Rows, Stored, Tier
+from kvledger.watched_tier import (
     KEYS_PER_QUESTION,
     KEYS_PER_READ,
     LOOKUP_REST,
@@ -81,7 +81,7 @@ class Watched(WatchedTier):
         self.released = threading.Event()
         self.start_thread = mock.Mock()
         parts = {"running_time": self.clock, "Health": partial(Health, clock=self.clock)}
-        exits.enter_context(mock.patch.multiple("kvledger.tiers.watched", call_in_thread=self.start_thread, **parts))
+        exits.enter_context(mock.patch.multiple("kvledger.watched_tier", call_in_thread=self.start_thread, **parts))
         exits.callback(self.released.set)
         super().__init__(self.calls, self.settings, self.faults, self.meter, *labels, clock=self.clock)
 

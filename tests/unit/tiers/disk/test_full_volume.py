@@ -5,8 +5,8 @@ import os
 import pytest
 
 from kvledger.cli import disk_check
-from kvledger.disk.tier import DiskTier
-from kvledger.tier import Stored
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Stored
 from tests.support.volumes import small_volume
 
 VOLUME = 4 << 20

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvledger.ageing import WriteHistory, goes_first
-from kvledger.disk.usage import cost
+from kvledger.tiers.disk.usage import cost
 
 SUPERSEDED_NS = 946_684_800 * 10**9
 """The access time of a superseded state's file: 1 January 2000. Each use replaces that time, also a use by an earlier release."""

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from kvledger.disk import distance as module
-from kvledger.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, UNTIMED_CALLS, Call, Distance
+from kvledger.tiers.disk import distance as module
+from kvledger.tiers.disk.distance import MOST_IN_FLIGHT, SLOW_CALLS, UNTIMED_CALLS, Call, Distance
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 

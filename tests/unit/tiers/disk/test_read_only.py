@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.disk import tier as module
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk import tier as module
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support.volumes import read_only_view
 from tests.support.watched import file_of
 

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 
-from kvledger.disk.usage import OWN_BYTES, Usage, cost
+from kvledger.tiers.disk.usage import OWN_BYTES, Usage, cost
 
 NUMBERS = list(range(1, 518))
 USAGE = Usage(1, 2, NUMBERS[2:258], NUMBERS[258:514], written=515, oldest_ms=516, evicted_after_ms=517)

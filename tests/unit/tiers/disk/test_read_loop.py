@@ -8,9 +8,9 @@ from unittest import mock
 
 import pytest
 
-from kvledger.disk import read_loop
-from kvledger.disk.read_loop import read_files
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk import read_loop
+from kvledger.tiers.disk.read_loop import read_files
+from kvledger.tiers.disk.tier import DiskTier
 
 PITCH = 8192
 

@@ -16,19 +16,19 @@ from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
 
-from kvledger.disk import earlier, layout, place
-from kvledger.disk.access import Access
-from kvledger.disk.candidates import SUPERSEDED_NS, Candidate
-from kvledger.disk.distance import Call, Distance, Helpers
-from kvledger.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
-from kvledger.disk.limit import PAGE, Limit
-from kvledger.disk.locks import locked
-from kvledger.disk.read_loop import read_files
-from kvledger.disk.space import FULL
 from kvledger.errors import ConfigError
 from kvledger.keys import is_tenantless
 from kvledger.runtime.clock import real_time
-from kvledger.tier import Answer, Entry, Figures, Rows, Stored, Tier
+from kvledger.tiers.disk import earlier, layout, place
+from kvledger.tiers.disk.access import Access
+from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
+from kvledger.tiers.disk.distance import Call, Distance, Helpers
+from kvledger.tiers.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
+from kvledger.tiers.disk.limit import PAGE, Limit
+from kvledger.tiers.disk.locks import locked
+from kvledger.tiers.disk.read_loop import read_files
+from kvledger.tiers.disk.space import FULL
+from kvledger.tiers.interface import Answer, Entry, Figures, Rows, Stored, Tier
 
 CLEAR_WAIT_S = 30.0
 TIDY_EVERY_S = 60.0

@@ -8,10 +8,10 @@ import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from kvledger.disk import earlier, layout
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import DEFAULT_TENANT, is_tenantless
-from kvledger.tier import Answer, Entry, Rows
+from kvledger.tiers.disk import earlier, layout
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Answer, Entry, Rows
 
 
 def as_seen_by(tenant_id: str, tier: DiskTier) -> DiskTier:

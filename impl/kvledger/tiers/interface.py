@@ -1,6 +1,6 @@
 """The interface of a tier: a place below the store's memory that holds objects, such as the disk tier or an old store.
 
-A tier deals only in keys and host memory. It knows no job, checksum, thread or metric; `tiers/watched.py` and the ranks
+A tier deals only in keys and host memory. It knows no job, checksum, thread or metric; `watched_tier.py` and the ranks
 add those. Model: `DiskTier`.
 """
 

@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from kvledger.disk import candidates, place
-from kvledger.disk.limit import OWN_BYTES, cost
-from kvledger.disk.tier import DiskTier, Stored
+from kvledger.tiers.disk import candidates, place
+from kvledger.tiers.disk.limit import OWN_BYTES, cost
+from kvledger.tiers.disk.tier import DiskTier, Stored
 
 PROMPT = 40
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kvledger.cli.stored_files import Files
-from kvledger.disk.tenants import as_seen_by
-from kvledger.disk.tier import DiskTier
 from kvledger.keys import KeySpace, record_seed_key, tenant_tag
-from kvledger.tier import Rows, Stored
+from kvledger.tiers.disk.tenants import as_seen_by
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Rows, Stored
 
 OLD, NEW = KeySpace(namespace="n", cache_prefix="p").object_keys(shard=0, names=[b"old", b"new"])
 

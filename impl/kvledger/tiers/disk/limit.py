@@ -17,16 +17,16 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from kvledger.ageing import in_the_past
-from kvledger.disk import layout
-from kvledger.disk.access import Access
-from kvledger.disk.candidates import Candidate, Candidates
-from kvledger.disk.distance import Call, Distance
-from kvledger.disk.layout import SUBFOLDERS
-from kvledger.disk.locks import locked
-from kvledger.disk.space import Space
-from kvledger.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
 from kvledger.runtime.clock import real_time
-from kvledger.tier import Figures
+from kvledger.tiers.disk import layout
+from kvledger.tiers.disk.access import Access
+from kvledger.tiers.disk.candidates import Candidate, Candidates
+from kvledger.tiers.disk.distance import Call, Distance
+from kvledger.tiers.disk.layout import SUBFOLDERS
+from kvledger.tiers.disk.locks import locked
+from kvledger.tiers.disk.space import Space
+from kvledger.tiers.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
+from kvledger.tiers.interface import Figures
 
 __all__ = ["OWN_BYTES", "PAGE", "Limit", "cost"]
 

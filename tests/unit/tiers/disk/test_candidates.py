@@ -6,9 +6,9 @@ from unittest import mock
 
 import pytest
 
-from kvledger.disk import candidates as module
-from kvledger.disk.candidates import Candidate, Candidates
-from kvledger.disk.usage import cost
+from kvledger.tiers.disk import candidates as module
+from kvledger.tiers.disk.candidates import Candidate, Candidates
+from kvledger.tiers.disk.usage import cost
 
 NOW = 1000
 

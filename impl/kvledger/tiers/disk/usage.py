@@ -5,7 +5,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvledger.disk.layout import SUBFOLDERS
+from kvledger.tiers.disk.layout import SUBFOLDERS
 
 PAGE = 4096
 OWN_BYTES = (SUBFOLDERS + 8) * PAGE

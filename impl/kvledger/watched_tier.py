@@ -17,7 +17,7 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.silence import Silence
 from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.settings.config import Settings
-from kvledger.tier import Answer, Rows, Stored, Tier
+from kvledger.tiers.interface import Answer, Rows, Stored, Tier
 
 WRITE_REST_S = 5.0
 """The pause after a failed write. A copy leases its objects in the store, so copies that fail must not follow each other."""

@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Self
 
-from kvledger.disk.layout import EARLIER
+from kvledger.tiers.disk.layout import EARLIER
 
 
 class Digests:

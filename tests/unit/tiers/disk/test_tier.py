@@ -20,14 +20,14 @@ import psutil
 import pytest
 
 from kvledger.cli import disk_check
-from kvledger.disk import place
-from kvledger.disk import tier as module
-from kvledger.disk.limit import OWN_BYTES, cost
-from kvledger.disk.read_loop import read_files
-from kvledger.disk.tier import DiskTier
 from kvledger.errors import ConfigError
 from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk import place
+from kvledger.tiers.disk import tier as module
+from kvledger.tiers.disk.limit import OWN_BYTES, cost
+from kvledger.tiers.disk.read_loop import read_files
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.kinds import disk_tier
 from tests.support.limits import HANG_S
 from tests.support.watched import file_of
@@ -98,7 +98,7 @@ class TestLimit:
         ("size", "limit"), [(SIZE, LIMIT), (4000, LIMIT // 4)], ids=["seen whole", "seen in samples"]
     )
     def test_a_prompt_in_use_outlives_the_traffic_around_it(self, tmp_path, monkeypatch, size, limit):
-        monkeypatch.setattr("kvledger.disk.limit.SAMPLE_FILES", 256)  # the limits hold about 230 and 700 files
+        monkeypatch.setattr("kvledger.tiers.disk.limit.SAMPLE_FILES", 256)  # the limits hold about 230 and 700 files
         (folder := DiskTier(tmp_path, limit)).open()
         hot, memory = [key(number) for number in range(20)], row()
         for one in hot:
@@ -201,7 +201,7 @@ class TestLimit:
             folder.write(key(number), row(0, 1 << 20), 1 << 20)
         real, deleting, may_go_on = os.unlink, threading.Event(), threading.Event()
         monkeypatch.setattr(os, "unlink", lambda path: (deleting.set(), may_go_on.wait(HANG_S), real(path)))
-        monkeypatch.setattr("kvledger.disk.limit.LOCK_WAIT_S", 0.1)
+        monkeypatch.setattr("kvledger.tiers.disk.limit.LOCK_WAIT_S", 0.1)
         trimming = call_in_thread("writer", lambda: folder.write(key(14), row(0, 1 << 20), 1 << 20))
         assert deleting.wait(HANG_S)
         try:
@@ -251,7 +251,7 @@ class TestLimit:
 
 WRITER = """
 import itertools, pathlib, sys
-from kvledger.disk.tier import DiskTier
+from kvledger.tiers.disk.tier import DiskTier
 folder = DiskTier(pathlib.Path(sys.argv[1]))
 folder.open()
 for number in itertools.count(int(sys.argv[2])):

@@ -9,8 +9,8 @@ import functools
 import os
 from collections.abc import Sequence
 
-from kvledger.disk.limit import PAGE
 from kvledger.runtime.compiled import Compiled
+from kvledger.tiers.disk.limit import PAGE
 
 _FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECT | os.O_CLOEXEC
 # `worker/memory/copy_loop.py` explains how to read this language.
