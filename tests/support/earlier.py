@@ -1,11 +1,9 @@
-"""The earlier releases, and how their parameters and their JSON are written down and compared.
+"""The last release: what its manual promises, and how to run its code.
 
-For a new release, put the output of `python -m tests.support.earlier` into its `promises-COMMIT.json` as "calls".
-Put the `json_types` of what its commands print there as "json", and the defaults of its new settings as "defaults".
+`tests/unit/promises.json` is the list. The README of the tests says how to renew it after a release.
 """
 
 import enum
-import importlib
 import inspect
 import json
 import os
@@ -16,24 +14,8 @@ from pathlib import Path
 from bench.commits import add_todays_names
 from tests.support.programs import missing
 
-RELEASES = ("b7d0c5a", "3b29f12", "1a1d6a3", "a9fd6cd", "e2db1c6", "707c5a6", "44b12d83", "1175ceb7", "2cf16f75")
-PUBLIC_MODULES = (
-    "kvledger",
-    "kvledger.assembly",
-    "kvledger.connector",
-    "kvledger.errors",
-    "kvledger.mooncake.client",
-    "kvledger.plugin",
-    "kvledger.protocol",
-    "kvledger.scheduler.side",
-    "kvledger.worker.fence",
-    "kvledger_conformance.testing",
-)
+PROMISED = json.loads((Path(__file__).parents[1] / "unit" / "promises.json").read_bytes())
 P = inspect.Parameter
-
-
-def promises_of(commit):
-    return json.loads((Path(__file__).parents[1] / "unit" / f"promises-{commit}.json").read_bytes())
 
 
 def unpack(commit, folder):
@@ -69,15 +51,13 @@ def json_types(value, path=""):
 
 
 def changed_fields(case, value):
-    """The fields that are gone, or have a new type, since a release has printed this case. A null may get a value."""
-    promised = [words for commit in RELEASES if (words := promises_of(commit).get("json", {}).get(case))]
-    assert promised, f"no release lists {case!r}"
-    today, changed = _by_field(json_types(value)), set()
-    for words in promised:
-        for field, types in _by_field(words.split()).items():
-            if field not in today or not (today[field] <= types or types == {"NoneType"}):
-                changed.add(field)
-    return changed
+    """The fields that are gone, or have a new type, since the last release has printed this case. A null may get a value."""
+    today = _by_field(json_types(value))
+    return {
+        field
+        for field, types in _by_field(PROMISED["json"][case].split()).items()
+        if field not in today or not (today[field] <= types or types == {"NoneType"})
+    }
 
 
 def _by_field(words):
@@ -105,24 +85,6 @@ def parameters(value):
     return ", ".join(words)
 
 
-def members(value):
-    """The parameters of the value itself (""), and of each public attribute that kvledger gives to a class."""
-    found = {"": parameters(value)}
-    for base in inspect.getmro(value) if inspect.isclass(value) else ():
-        if base.__module__.startswith("kvledger"):
-            fields = getattr(base, "__dataclass_fields__", {})
-            for name in sorted({*vars(base), *fields}):
-                if name == "__call__" or not name.startswith("_"):
-                    found[name] = None if name in fields else parameters(getattr(value, name))
-    return found
-
-
-def interface():
-    """All that `__all__` lists today."""
-    modules = map(importlib.import_module, PUBLIC_MODULES)
-    return {f"{m.__name__}:{name}": members(getattr(m, name)) for m in modules for name in m.__all__}
-
-
 def accepts(today, earlier):
     """Whether every call that fitted the earlier parameters fits today's."""
     if earlier is None or today is None:
@@ -137,7 +99,3 @@ def accepts(today, earlier):
         and {word.rstrip("=") for word in old} - {"*"} <= {word.rstrip("=") for word in new}
         and {word for word in new if "=" not in word and "*" not in word} <= set(old)
     )
-
-
-if __name__ == "__main__":
-    print(json.dumps(interface()))

@@ -9,10 +9,13 @@ import yaml
 from tests.support.charts import CHART, DEPLOY, output, render
 from tests.support.earlier import unpack
 from tests.tools.test_chart import EVERYTHING
-from tests.tools.test_chart_earlier_images import VOLUME
 
 pytestmark = [pytest.mark.long, pytest.mark.short, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
 
+VOLUME = {
+    "owners.volumes": [{"name": "disk", "emptyDir": {"sizeLimit": "10Gi"}}],
+    "owners.volumeMounts": [{"name": "disk", "mountPath": "/disk"}],
+}
 VALUES = {
     "defaults": {},
     "everything": EVERYTHING | {"engines.model": "org/model"},
