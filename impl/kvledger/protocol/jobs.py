@@ -11,7 +11,6 @@ cannot be part of a reference cycle, so `gc=False` hides them from the garbage c
 import enum
 
 from msgspec import Struct
-from msgspec.structs import force_setattr
 
 from kvledger.errors import ProtocolError
 
@@ -82,9 +81,6 @@ class Job(Struct, frozen=True, gc=False):
     """Key epoch at emission (changed by a cache reset)."""
     reply_to: str = ""
     """Loads: the request id that vLLM wants to hear back (`get_finished`). Used for the answer only."""
-    shards: tuple[int, ...] = ()
-    old: frozenset[int] = frozenset()
-    """`forms` as programs for 0.1 give and read it: the shards of each block, and the positions in format 1."""
     keep: bool = False
     """Stores: the store is asked to evict other objects first. This and the next two fields are hints: no rule depends on them."""
     home: bytes = b""
@@ -93,8 +89,6 @@ class Job(Struct, frozen=True, gc=False):
     """Stores: the name of an earlier block of this conversation. If the store has that block, its node is better than `home`."""
     forms: tuple[tuple[int, int], ...] = ()
     """Loads: the `keys.Form` in which the store has each block. Empty if all blocks have the form that this engine writes."""
-    sync: bool = False
-    """Only programs for 0.1 set this: the forward of the same step reads the blocks."""
     from_disk: tuple[int, ...] = ()
     """Loads: the positions of which the lookup found a shard only below the store's memory. A hint for where to read first."""
     tiers: tuple[str, ...] = ()
@@ -103,8 +97,6 @@ class Job(Struct, frozen=True, gc=False):
     """Of `from_disk`, the positions that no save will bring into the store's memory. The ranks put what they read of them."""
     partial: tuple[int, ...] = ()
     """Stores: the positions of attention blocks that are only partly filled. Their unused slots can hold any bits."""
-    leases: bool = False
-    """Only programs for 0.8 set this hint. The ranks ignore it."""
     is_write_back: bool = False
     """Stores: the pins keep free blocks from vLLM, so a rank gives up soon if its staging memory is full."""
 
@@ -116,13 +108,6 @@ class Job(Struct, frozen=True, gc=False):
                 job_id=self.job_id,
                 action="Emit",
             )
-        if self.forms:
-            shards = tuple(of for _, of in self.forms)
-            force_setattr(self, "shards", shards if any(shards) else ())
-            force_setattr(self, "old", frozenset(p for p, (number, _) in enumerate(self.forms) if number == 1))
-        elif self.shards or self.old:
-            shards = self.shards or (0,) * len(self.hashes)
-            force_setattr(self, "forms", tuple((1 if p in self.old else 2, of) for p, of in enumerate(shards)))
 
 
 class Copied(Struct, frozen=True, gc=False):

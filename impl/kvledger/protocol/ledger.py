@@ -25,7 +25,6 @@ from typing import Any
 from msgspec import Struct
 
 from kvledger.errors import ProtocolError
-from kvledger.protocol._legacy import OldLedgerCalls
 from kvledger.protocol.jobs import Abandoned, Copied, Job, Kind, Report, Result
 from kvledger.protocol.pins import PinSnapshot, PinTable
 from kvledger.protocol.selection import Decline, Selection
@@ -84,8 +83,6 @@ class Settled(Struct, frozen=True, gc=False):
     """Whether the job's generation is still the request's current one."""
     abandoned: bool = False
     """Whether this is the end of a load whose failure `apply_abandoned` has returned before."""
-    tainted: tuple[str, ...] = ()
-    """For programs of 0.1: what `sibling_loaded` says of a `sync` load."""
 
 
 class Released(Struct, frozen=True, gc=False):
@@ -125,7 +122,7 @@ def _check_result(report: Report, size: int) -> None:
         raise _refuse(report, "result DONE with bad positions")
 
 
-class Ledger(OldLedgerCalls):
+class Ledger:
     """Makes each save and load job, pins the blocks of saves, and applies the ranks' reports.
 
     Each admission of a request is a *generation*, whose progress is kept in a `Tracker`. A job belongs to a generation
@@ -164,7 +161,6 @@ class Ledger(OldLedgerCalls):
         self._next_generation = 1
         self._epoch = ""
         self._mute = False
-        self._step_loads = {}
         self._progress_at = 0.0
         self._settled: dict[Kind, Counter[Result]] = {k: Counter() for k in Kind}
 
@@ -215,9 +211,6 @@ class Ledger(OldLedgerCalls):
         *,
         now: float,
         forms: tuple[tuple[int, int], ...] = (),
-        shards: tuple[int, ...] = (),
-        old: frozenset[int] = frozenset(),
-        sync: bool = False,
     ) -> Job:
         """`EmitLoad`: a job on exactly the target blocks, which vLLM holds for the request meanwhile.
 
@@ -225,15 +218,10 @@ class Ledger(OldLedgerCalls):
             ProtocolError: no current generation, or its load is already pending or loaded.
         """
         tracker = self._tracker(request_id, "EmitLoad")
-        reply_to = "" if sync else request_id
-        job = self._make_job(
-            Kind.LOAD, tracker, block_ids, hashes, reply_to=reply_to, forms=forms, shards=shards, old=old, sync=sync
-        )
+        job = self._make_job(Kind.LOAD, tracker, block_ids, hashes, reply_to=request_id, forms=forms)
         tracker.move_load("EmitLoad")
         tracker.load_job = job.job_id
         self._admit(job, request_id, (), now)
-        if sync:
-            self._begin_step_load(job.block_ids, job.job_id)
         return job
 
     def offer(
@@ -534,7 +522,6 @@ class Ledger(OldLedgerCalls):
             bad=tuple(sorted(entry.bad)),
             current=current is not None,
             abandoned=bool(entry.abandoned),
-            tainted=self.sibling_loaded(job.job_id, ok=not entry.bad) if job.sync else (),
         )
 
     def _store_settled(self, entry: OpenJob, current: Tracker | None, now: float) -> None:
@@ -568,16 +555,13 @@ class Ledger(OldLedgerCalls):
         """Whether all saves are stopped, because the local prefix cache may hold wrong KV. Only a successful reset ends this."""
         return self._mute
 
-    def sibling_loads(self, request_id: str | None = None, block_ids: Sequence[int] = ()) -> int | None:
+    def sibling_loads(self) -> None:
         """`SiblingLoads`: another connector loads within the step that is being planned, so stop all saves until a reset.
 
         vLLM counts that connector's blocks as computed at once, for every request. It may keep them even if it later
-        hears that they did not arrive, so no cached block can be trusted. Only programs for 0.1 give the arguments.
+        hears that they did not arrive, so no cached block can be trusted.
         """
-        if request_id is not None:
-            return self._begin_step_load(block_ids)
-        self._mute, self._unmute = True, False
-        return None
+        self._mute = True
 
     def reset(self, epoch: str, *, refused: bool = False) -> set[str]:
         """`Reset`: switch to the keys of `epoch`, and forget which blocks are stored. Open jobs now only release their blocks.
@@ -588,7 +572,7 @@ class Ledger(OldLedgerCalls):
         `refused` (`ResetRefused`) means that vLLM has kept its prefix cache. Any later request may then hit old KV, and
         would save it under the new keys. So nothing is saved until a reset succeeds.
         """
-        self._mute, self._unmute = refused or bool(self._step_loads), bool(self._step_loads) and not refused
+        self._mute = refused
         self._epoch = epoch
         self._selection.known.clear()
         kept = {

@@ -6,7 +6,6 @@ index below `frontier` was issued, known stored, or is in `retry`; nothing is st
 """
 
 import enum
-from collections.abc import Set as AbstractSet
 
 from msgspec import Struct, field
 
@@ -46,8 +45,6 @@ class Tracker(Struct, gc=False):
     attempts: dict[int, int] = field(default_factory=dict)
     load: Load = Load.NONE
     load_job: int | None = None
-    waits_for: AbstractSet[int] = frozenset()
-    """Only programs for 0.1 set this: loads of other generations on which this generation rests."""
 
     def move_load(self, action: str) -> None:
         """`LoadFinished` and its sisters: advance the load's life by the table.
@@ -63,7 +60,7 @@ class Tracker(Struct, gc=False):
     @property
     def may_store(self) -> bool:
         """`Storable`, its first half: whether bytes of this generation are known to be right."""
-        return self.load not in _UNSURE and not self.waits_for
+        return self.load not in _UNSURE
 
     def due(self, now: float) -> list[int]:
         """Block indices whose retry time has come, lowest first."""
