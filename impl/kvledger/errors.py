@@ -7,7 +7,6 @@ __all__ = [
     "ProtocolError",
     "SetupError",
     "StoreError",
-    "StuckCopyError",
     "UnsupportedError",
 ]
 
@@ -86,15 +85,3 @@ class NotATraceError(KvledgerError):
 
     def __reduce__(self) -> tuple[type["NotATraceError"], tuple[object, ...]]:
         return type(self), (self.path, self.what)
-
-
-class StuckCopyError(KvledgerError):
-    """A copy into KV blocks did not end. kvledger no longer raises this error; programs may still name it."""
-
-    def __init__(self, job_id: int, waited_s: float) -> None:
-        self.job_id = job_id
-        self.waited_s = waited_s
-        super().__init__(f"job {job_id}: copying loaded bytes into KV blocks has not ended after {waited_s:g} s")
-
-    def __reduce__(self) -> tuple[type["StuckCopyError"], tuple[object, ...]]:
-        return type(self), (self.job_id, self.waited_s)

@@ -404,7 +404,7 @@ class TestNoSilence:
         assert rank.side.snapshot().faults == {"put lane died": 3, "put lane ended": 1, "store not sent": 1}
 
     def test_each_kind_of_failed_call_has_its_line_and_what_was_held_back_comes_at_the_end(self, make_rank, caplog):
-        caplog.set_level("INFO", logger="kvledger.observe.faults")
+        caplog.set_level("INFO", logger="kvledger.runtime.faults")
         rank = make_rank(seed=1, refused_retry_s=0)
         for code in (-200, -200, -600):
             rank.client.add(Fault(operation="put", call=rank.client.calls("put") + 1, code=code))

@@ -27,9 +27,7 @@ class RunningClock:
     It begins at 0, so a comparison with real time goes wrong at once, and not only after a pause.
     """
 
-    def __init__(self, source: Callable[[], float] = real_time) -> None:
-        self._source = source
-        self._is_closed = False
+    def __init__(self) -> None:
         self._seconds = 0.0
         self.forget_threads()
 
@@ -37,23 +35,17 @@ class RunningClock:
         """The child of a fork has neither the ticking thread nor the thread that may have held the lock."""
         self._lock = threading.RLock()  # a signal handler or a finalizer may read the clock within a reading
         self._is_ticking = False
-        self._read_at = self._source()
+        self._read_at = real_time()
 
     def read(self) -> float:
         with self._lock:
             if not self._is_ticking:
                 self._start()
-            now = self._source()
+            now = real_time()
             gap_s, self._read_at = now - self._read_at, now
             if gap_s > 0:
                 self._seconds += gap_s if gap_s < LONGEST_GAP_S else LONGEST_GAP_S
             return self._seconds
-
-    __call__ = read
-
-    def close(self) -> None:
-        """Only for a clock that a program has made itself. The clock of the process never ends."""
-        self._is_closed = True
 
     def _start(self) -> None:
         """The thread inherits blocked signals. Otherwise it would take those that a command blocks and waits for."""
@@ -66,7 +58,7 @@ class RunningClock:
 
     def _tick(self) -> None:
         """Idle time must count, too."""
-        while not self._is_closed:
+        while True:
             sleep(CLOCK_TICK_S)
             self.read()
 

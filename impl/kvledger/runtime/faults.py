@@ -12,7 +12,7 @@ from collections.abc import Callable
 from kvledger.errors import ProtocolError
 from kvledger.runtime.clock import real_time
 
-logger = logging.getLogger("kvledger.observe.faults")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 INTERVAL_S = 30.0
 ERROR_LENGTH = 300

@@ -34,7 +34,7 @@ from kvledger.watched_tier import WatchedTier
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
 
-logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 PREFETCH_SHARE = 0.25
 UNKNOWN_STORE_BYTES = 4 << 30

@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from vllm.config import KVTransferConfig, VllmConfig
     from vllm.v1.request import Request
 
-logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 
 def recompute_failed_loads(config: "KVTransferConfig") -> None:

@@ -38,7 +38,7 @@ from kvledger.worker.transfer.threads.base import load_threads
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
 
-logger = logging.getLogger("kvledger.assembly")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 
 def make_rank_side(

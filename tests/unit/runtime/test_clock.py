@@ -106,18 +106,3 @@ def test_a_wait_without_an_answer_ends():
 def test_a_given_clock_stands_for_both_times():
     assert real_clock(running_time) is real_time
     assert real_clock(float) is float
-
-
-def test_a_program_can_still_make_and_close_a_clock_of_its_own():
-    run("""
-        from kvledger.worker.clock import RunningClock
-        now = [5.0]
-        own = RunningClock(lambda: now[0])
-        before = own()
-        now[0] += 100
-        assert own() - before == LONGEST_GAP_S
-        own.close()
-        (ticking,) = set(threading.enumerate()) - {threading.main_thread()}
-        ticking.join(HANG_S)
-        assert not ticking.is_alive()
-    """)

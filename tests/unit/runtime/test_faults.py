@@ -17,7 +17,7 @@ def clock() -> FakeClock:
 
 @pytest.fixture
 def faults(clock, caplog) -> Faults:
-    caplog.set_level(logging.DEBUG, logger="kvledger.observe.faults")
+    caplog.set_level(logging.DEBUG, logger="kvledger.runtime.faults")
     return Faults("rank 3", interval_s=10.0, clock=clock)
 
 
