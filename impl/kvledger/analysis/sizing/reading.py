@@ -1,14 +1,14 @@
-"""Reads a trace as people have it: JSON lines or an array, gzipped or not, in any usual encoding, and perhaps cut off."""
+"""Reads a trace: JSON lines in UTF-8, plain or gzipped. The last line of a live log may be cut off."""
 
 import functools
 import gzip
-import io
 import json
 import re
 import reprlib
 import zlib
 from collections.abc import Callable, Iterator
 from decimal import Decimal
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -20,7 +20,7 @@ from kvledger.scheduler.record.format import MOST_TOKENS, Line
 
 LONGEST_LINE = 64 << 20
 _EXAMPLE = '{"timestamp": 0, "input_length": 600, "output_length": 20, "hash_ids": [0, 1]}'
-FORMAT = f"write one request on each line, such as {_EXAMPLE}"
+FORMAT = f"write one request on each line of a UTF-8 file, such as {_EXAMPLE}"
 _REMEDIES = {
     "timestamp": "give the arrival time as a number",
     "delay": "give the pause before this turn as a number that is not negative",
@@ -33,8 +33,8 @@ _REMEDIES = {
 }
 """For the fields whose numbers may be written in any usual way."""
 _TEXT_FIELDS = ("text_input", "text", "texts", "turns", "messages", "payload", "prompt", "body")
-_BETWEEN = re.compile(r"(?:[\s,\[\]\ufeff\0\x1a]|(?:#|//).*)*+")
-"""What may stand between requests: the punctuation of a JSON array, comments, and the marks of joined files."""
+_BLANK = b" \t\r\n\0"
+"""After a power failure, a log may end with zeros."""
 _NUMBER = re.compile(r"-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,2})?")
 _ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
 _decoder_of = functools.cache(msgspec.json.Decoder)
@@ -89,6 +89,8 @@ class Text(NamedTuple):
 
     def fields(self) -> dict[str, Any]:
         """Without those that are null, which is how a table's export writes a missing value."""
+        if not self.text.startswith("{"):
+            raise self.not_json()
         try:
             return {name: value for name, value in json.loads(self.text).items() if value is not None}
         except (ValueError, RecursionError) as error:
@@ -118,11 +120,9 @@ class Text(NamedTuple):
 
     def not_json(self) -> TraceError:
         problem = f"{self.text[:40]!r} is no JSON object"
-        try:
-            _ANY_JSON.decode(self.text)
-        except (msgspec.DecodeError, RecursionError) as error:
-            problem += f" ({str(error).removeprefix('JSON is malformed: ')})"
-        return self.error("request", problem, FORMAT)
+        if mistake := _mistake_in(self.text):
+            problem += f" ({mistake})"
+        return self.error("request", problem, f"{FORMAT}. `jq -c '.[]'` turns a JSON array into such lines")
 
     def error(self, field: str, problem: str, remedy: str) -> TraceError:
         return TraceError(self.path, self.number, field, problem, remedy)
@@ -144,91 +144,50 @@ def _id(value: Any) -> Any:
 
 def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[Text]:
     """The requests of a file. `advance` hears of the bytes that are read. Raises TraceError."""
-    pending: list[str] = []
-    first = length = depth = 0
-    for number, line in enumerate(_lines(path, warn, advance), 1):
-        if not pending and _is_one_object(line):
-            yield Text(path, number, line)
-            continue
-        if not pending:
-            line = line[_skip(line, 0) :]  # noqa: PLW2901
-            first, length, depth = number, 0, 0
-        elif line.startswith("{"):  # the next request begins, so the pending request has no end
-            raise Text(path, first, pending[0]).not_json()
-        pending.append(line)
-        length += len(line)
-        if length > LONGEST_LINE:
-            raise TraceError(path, first, "request", f"has more than {LONGEST_LINE >> 20} MiB", FORMAT)
-        depth += line.count("{") - line.count("}")
-        if depth <= 0 or len(pending) == 1:
-            whole, rest = _split(Text(path, first, "".join(pending)))
-            yield from whole
-            if rest.text and (depth <= 0 or not rest.text.startswith("{")):
-                raise rest.not_json()
-            pending = [rest.text] if rest.text else []
-    whole, rest = _split(Text(path, first, "".join(pending)))
-    yield from whole
-    if rest.text:
-        if not _is_cut_off(rest.text):
-            raise rest.not_json()
-        warn(f"{path}, line {rest.number}: the last request is cut off, and is left out")
+    numbered = enumerate((line.strip(_BLANK) for line in _lines(path, advance)), 1)
+    filled = ((number, line) for number, line in numbered if line)
+    for (number, line), (_, following) in pairwise(chain(filled, [(0, b"")])):
+        if not following and _is_cut_off(line):
+            warn(f"{path}, line {number}: the last request is cut off, and is left out")
+            return
+        try:
+            text = line.decode("utf-8-sig").lstrip()
+        except UnicodeDecodeError as error:
+            raise TraceError(path, number, "file", f"is not UTF-8 text ({error})", "save it as UTF-8") from error
+        if text:
+            yield Text(path, number, text)
 
 
-def _is_one_object(line: str) -> bool:
-    if not line.startswith("{"):
-        return False
-    if line.endswith("}\n") and line.rfind("{") == 0:
-        return True
+def _is_cut_off(line: bytes) -> bool:
+    """Without half a number at its end, which msgspec would call a wrong number."""
+    return line.startswith(b"{") and "truncated" in _mistake_in(line.rstrip(b"-+.eE"))
+
+
+def _mistake_in(line: str | bytes) -> str:
+    """Why the line is no JSON. Empty if it is."""
     try:
         _ANY_JSON.decode(line)
-    except (msgspec.DecodeError, RecursionError):
-        return False
-    return True
+    except (msgspec.DecodeError, RecursionError) as error:
+        return str(error).removeprefix("JSON is malformed: ")
+    return ""
 
 
-def _skip(text: str, position: int) -> int:
-    gap = _BETWEEN.match(text, position)
-    return gap.end() if gap else position
-
-
-def _split(several: Text) -> tuple[list[Text], Text]:
-    """The whole objects at the beginning of the text, and the rest."""
-    path, number, text = several
-    decoder = json.JSONDecoder()
-    whole = []
-    begin = 0
-    while text.startswith("{", begin):
-        try:
-            _, end = decoder.raw_decode(text, begin)
-        except (ValueError, RecursionError):
-            break
-        whole.append(Text(path, number, text[begin:end]))
-        end = _skip(text, end)
-        number += text.count("\n", begin, end)
-        begin = end
-    return whole, Text(path, number, text[begin:])
-
-
-def _is_cut_off(text: str) -> bool:
-    """A wrong request in the middle of a file has further requests behind it."""
-    return text.count('"input_length"') + text.count('"seq_len"') <= 1
-
-
-def _lines(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[str]:
+def _lines(path: Path, advance: Callable[[int], None]) -> Iterator[bytes]:
     try:
         with path.open("rb") as file:
-            source: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-            # The fields that matter are ASCII, so another code page in a further field does no harm.
-            text = io.TextIOWrapper(source, json.detect_encoding(source.peek(4)[:4]), "replace")
+            source = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
             told = 0
-            for count, line in enumerate(iter(lambda: text.readline(LONGEST_LINE + 1), "")):
+            for number, line in enumerate(iter(lambda: source.readline(LONGEST_LINE + 1), b""), 1):
+                if len(line) > LONGEST_LINE:
+                    raise TraceError(path, number, "request", f"has more than {LONGEST_LINE >> 20} MiB", FORMAT)
                 yield line
-                if count % 1024 == 0 and file.seekable():
+                if number % 1024 == 1 and file.seekable():
                     advance(file.tell() - told)
                     told = file.tell()
             if file.seekable():
                 advance(file.tell() - told)
-    except EOFError:
-        warn(f"{path}: the packed file is cut off, so its last requests are missing")
+    except EOFError as error:
+        remedy = "copy it again, or unpack what it has with `zcat`, and name the result"
+        raise TraceError(path, 0, "file", "is gzipped and cut off", remedy) from error
     except (OSError, zlib.error) as error:
         raise TraceError(path, 0, "file", f"cannot be read ({error})", "check its name, or copy it again") from error

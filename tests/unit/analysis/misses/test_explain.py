@@ -106,16 +106,10 @@ def test_a_fork_compares_no_prompts_of_two_tenants(fleets):
     assert [line["prefill"].get("fork") for line in lines_of(fleet)] == [None] * 4 + [12] * 2
 
 
-@pytest.mark.parametrize(
-    "save",
-    [
-        lambda lines: json.dumps(lines, indent=2).encode("utf-16"),
-        lambda lines: gzip.compress("\r\n\r\n".join(map(json.dumps, reversed(lines))).encode("utf-8-sig")),
-    ],
-)
-def test_a_record_is_read_as_people_save_it(fleets, tmp_path, save):
+def test_a_record_is_read_as_people_save_it(fleets, tmp_path):
     fleet = two_tenants(fleets())
-    (tmp_path / "saved").write_bytes(save(lines_of(fleet)))
+    text = "\r\n\r\n".join(map(json.dumps, reversed(lines_of(fleet))))
+    (tmp_path / "saved").write_bytes(gzip.compress(text.encode("utf-8-sig")))
     assert json.loads(kvledger("explain", tmp_path / "saved", "--json").stdout) == fleet.explain()
 
 

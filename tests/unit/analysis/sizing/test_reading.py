@@ -20,21 +20,31 @@ TEXT = f"{FIRST}\n{SECOND}\n"
 FORMS = {
     "plain": TEXT.encode(),
     "notepad": TEXT.replace("\n", "\r\n").encode("utf-8-sig"),
-    "powershell": TEXT.encode("utf-16"),
+    "joined, each with a byte order mark": f"\ufeff\r\n{FIRST}\r\n\ufeff{SECOND}\r\n".encode(),
+    "zeros after a power failure": TEXT.encode() + bytes(99),
     "gzip": gzip.compress(TEXT.encode()),
-    "array": json.dumps(RECORDS, indent=2).encode(),
-    "array on one line": json.dumps(RECORDS).encode(),
-    "one line": (FIRST + SECOND).encode(),
-    "nested, on one line": f"{FIRST}{SECOND}\n".replace("}", ', "more": {}}').encode(),
-    "nested, on two lines": TEXT.replace("}", ', "more": {}\n}').encode(),
+    "nested": TEXT.replace("}", ', "more": {}}').encode(),
     "nulls": TEXT.replace("}", ', "delay": null, "session_id": null}').encode(),
     "unsorted": f"{SECOND}\n{FIRST}".encode(),
     "braces in a text": TEXT.replace("{", '{"prompt": "{{", ').encode(),
-    "comment and gaps": f"# a trace\r\r{FIRST}\r  \r{SECOND}".encode(),
+    "gaps": f"\n {FIRST}\n  \n{SECOND}\n\n".encode(),
     "other numbers": TEXT.replace("1100", "1.1e3").replace("1536", '"1536"').replace("[7, 5", "[7.0, 5").encode(),
     "fields of a record with another meaning": TEXT.replace("}", ', "key": 17, "prefill": {"ms": 5}}').encode(),
     "fields of a schedule with another meaning": TEXT.replace("}", ', "delay": -1, "session_id": [1]}').encode(),
-    "further field": TEXT.replace("{", '{"user": "Zoë", ').encode("cp1252"),
+    "further field": TEXT.replace("{", '{"user": "Zoë", ').encode(),
+}
+OTHER_FORMS = {
+    "powershell": (TEXT.encode("utf-16"), "line 1: file is not UTF-8 text .*; save it as UTF-8"),
+    "UTF-16 without a mark": (TEXT.encode("utf-16-le"), "line 1: .* of a UTF-8 file"),
+    "Latin-1": ((TEXT + FIRST.replace("{", '{"user": "Zoë", ')).encode("latin-1"), "line 3: file is not UTF-8"),
+    "cut gzip": (FORMS["gzip"][:-4], "file is gzipped and cut off; copy it again"),
+    "array": (json.dumps(RECORDS, indent=2).encode(), "line 1: .* turns a JSON array into such lines"),
+    "array on one line": (json.dumps(RECORDS).encode(), "line 1: .* turns a JSON array into such lines"),
+    "indented": (json.dumps(RECORDS[0], indent=2).encode(), "line 1: .* one request on each line"),
+    "two on the last line": ((TEXT + FIRST + SECOND).encode(), "line 3: .*trailing characters"),
+    "a cut line and a whole one": ((TEXT + FIRST[:30] + SECOND).encode(), "line 3: .* is no JSON object"),
+    "only CR": (TEXT.replace("\n", "\r").encode(), "line 1: .*trailing characters"),
+    "comment": (f"{TEXT}# the end".encode(), "line 3: request '# the end' is no JSON object"),
 }
 
 
@@ -65,16 +75,19 @@ def test_a_trace_is_read_as_people_save_it(file, form):
 
 @pytest.mark.parametrize("end", ["", "\r\n"])
 def test_a_last_line_may_be_cut_anywhere(file, end):
-    last = json.dumps(RECORDS[1] | {"facts": {"token_bytes": 5}})
+    more = {"facts": {"token_bytes": 5}, "user": "Zoë\n\x01", "more": [True, False, None, -1.5e-9]}
+    last = json.dumps(RECORDS[1] | more, ensure_ascii=False).encode()
     for length in range(1, len(last)):
-        file.write_text(TEXT + last[:length] + end)
+        file.write_bytes(TEXT.encode() + last[:length] + end.encode())
         assert read(file) == (REQUESTS, [f"{file}, line 3: the last request is cut off, and is left out"])
 
 
-def test_a_cut_packed_file_gives_what_it_has(file):
-    file.write_bytes(FORMS["gzip"][:-4])
-    requests, (warning,) = read(file)
-    assert (requests, "cut off" in warning) == (REQUESTS, True)
+@pytest.mark.parametrize("form", OTHER_FORMS)
+def test_another_form_is_refused_with_its_cause_and_the_remedy(file, form):
+    data, said = OTHER_FORMS[form]
+    file.write_bytes(data)
+    with pytest.raises(TraceError, match=f"^{file}.*{said}"):
+        read(file)
 
 
 def test_ids_may_be_names_or_long_numbers(file):
