@@ -1,4 +1,4 @@
-"""Reads the file that `secret_file` names. `secret_text.py` knows the forms of its content."""
+"""Reads the file that `secret_file` names. `secret_text.py` parses its content."""
 
 import os
 import stat

@@ -5,6 +5,7 @@ import codecs
 import json
 import os
 import random
+import re
 import textwrap
 import traceback
 
@@ -49,27 +50,47 @@ def secrets_of(path):
 FORMS = {
     "hex": bytes.hex,
     "capitals": lambda material: material.hex().upper(),
-    "0x": lambda material: "0x" + material.hex(),
-    "colons": lambda material: material.hex(":"),
     "base64": b64,
     "url-safe": url_safe,
-    "quotes": lambda material: f'"{b64(material)}" ',
-    "xxd -p": lambda material: wrapped(material.hex(), 60),
-    "od": lambda material: wrapped(material.hex(" "), 48),
-    "openssl rand -base64": lambda material: wrapped(b64(material), 64),
-    "the command base64": lambda material: wrapped(b64(material), 76),
-    "a comment": lambda material: f"# geändert\n\n{material.hex()}\n\n",
+    "blanks around it": lambda material: f"\n {material.hex()}\t\n\n",
 }
 SAVED = {
     "as it is": str.encode,
     "final newline": lambda text: f"{text}\n".encode(),
     "CRLF": lambda text: f"{text}\n".replace("\n", "\r\n").encode(),
     "BOM": lambda text: text.encode("utf-8-sig"),
-    "PowerShell": lambda text: f"{text}\r\n".encode("utf-16"),
-    "UTF-16 big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
-    "UTF-16 without BOM": lambda text: text.encode("utf-16-le"),
-    "Windows-1252": lambda text: text.encode("cp1252"),
 }
+OTHER_FORMS = {  # the content, the secret that an engine of 0.9.0 may be using, and the words of the remedy
+    "0x": ("0x" + NEW.hex(), NEW, "0x"),
+    "colons": (NEW.hex(":"), NEW, "colons"),
+    "spaces": (NEW.hex(" "), NEW, "spaces"),
+    "quotes": (f'"{b64(NEW)}"', NEW, "quotes"),
+    "a comment": (f"# new\n{NEW.hex()}\n", NEW, "comments"),
+    "a comment in Windows-1252": (f"# geändert\n{NEW.hex()}".encode("cp1252"), NEW, "UTF-8"),
+    "xxd -p": (wrapped(NEW.hex(), 60), NEW, "join the lines"),
+    "od": (wrapped(NEW.hex(" "), 48), NEW, "join the lines"),
+    "openssl rand -base64 64": (wrapped(b64(LONG), 64), LONG, "join the lines"),
+    "the command base64": (wrapped(b64(LONG), 76), LONG, "join the lines"),
+    "PowerShell": (f"{NEW.hex()}\r\n".encode("utf-16"), NEW, "UTF-8"),
+    "UTF-16 big-endian": (codecs.BOM_UTF16_BE + b64(NEW).encode("utf-16-be"), NEW, "UTF-8"),
+    "UTF-16 without BOM": (NEW.hex().encode("utf-16-le"), NEW, "UTF-8"),
+    "UTF-32": (b64(NEW).encode("utf-32"), NEW, "UTF-8"),
+}
+
+
+def mended(content):
+    """What the refusal tells the user to do."""
+    text = content if isinstance(content, str) else content.decode(json.detect_encoding(content), "replace")
+    return re.sub(r"""^0x|#.*|["':\s]""", "", text)
+
+
+@pytest.mark.parametrize("form", OTHER_FORMS)
+def test_another_form_is_refused_with_a_remedy_that_keeps_the_secret(read, form):
+    content, material, remedy = OTHER_FORMS[form]
+    with pytest.raises(ConfigError, match=f"to keep a secret that is in use, .*{remedy}") as refusal:
+        read(content)
+    assert not shows_a_secret("".join(traceback.format_exception(refusal.value)))
+    assert read(mended(content)) == (Secret(material),)
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -114,7 +135,7 @@ def test_a_good_line_is_never_joined_with_a_cut_line(good, whole, read):
 
 REFUSED = {
     "empty": (b"", "is empty"),
-    "blank": (" \r\n# nothing\n", "is empty"),
+    "blank": (" \r\n\n", "is empty"),
     "only a BOM": (codecs.BOM_UTF8, "is empty"),
     "short hex": (NEW[:16].hex(), "only 16 bytes"),
     "short base64": (b64(NEW[:24]), "only 24 bytes"),
@@ -123,12 +144,12 @@ REFUSED = {
     "a typing error": (NEW.hex()[:-1] + "O", "wrong or missing digit"),
     "a broken second line": (f"{NEW.hex()}\n{b64(OLD)}!", "line 2"),
     "cut hex before base64": (f"{NEW.hex()[:60]}\n{url_safe(OLD)}", "line 1"),
-    "two wrapped secrets": (wrapped(NEW.hex(), 60) + wrapped(OLD.hex(), 60), "one whole secret"),
+    "two wrapped secrets": (wrapped(NEW.hex(), 60) + wrapped(OLD.hex(), 60), "line 1 has only 30 bytes"),
     "three secrets": (f"{NEW.hex()}\n{OLD.hex()}\n{LONG.hex()}", "3 secrets"),
     "a variable": (f"SECRET={NEW.hex()}", "other text"),
-    "a stray byte": (b64(NEW).encode() + b"\xff", "neither hex nor base64"),
+    "a stray byte": (b64(NEW).encode() + b"\xff", "nor UTF-8 text"),
     "a password": ("correcthorsebatterystaplecorrecthorsebatterystaple", "password"),
-    "a password in Windows-1252": ("Ein schönes, langes Passwort für unsere Server".encode("cp1252"), "password"),
+    "a password in Windows-1252": ("Ein schönes, langes Passwort für unsere Server".encode("cp1252"), "nor UTF-8"),
     "encoded twice": (b64(NEW.hex().encode()), "encoded twice"),
     "zeros": ("00" * 32, "not random"),
     "a repeated word": ("deadbeef" * 8, "not random"),
