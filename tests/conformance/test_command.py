@@ -133,7 +133,7 @@ def test_a_failed_control_is_never_a_known_failure(run, tmp_path):
     assert ElementTree.parse(tmp_path / "result.xml").find("testsuite").get("failures") == "1"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_known_failures_are_read_as_people_save_them(tmp_path, encoding):
     file = tmp_path / "known.txt"
     file.write_bytes("load/recall \r\n\r\n# für später\r\n\tgoes-idle".encode(encoding))
@@ -146,8 +146,10 @@ def test_known_failures_are_read_as_people_save_them(tmp_path, encoding):
         (b"\ngoes-idel", r"known.txt:2: 'goes-idel' is no .*did you mean goes-idle"),
         (b"#" * (2 << 20), "1 MiB"),
         (None, "cannot be read"),
+        ("goes-idle".encode("utf-16"), "known.txt is not UTF-8 text.*save it as UTF-8"),
+        ("goes-idle  # für später".encode("cp1252"), "known.txt is not UTF-8 text"),
     ],
-    ids=["a typo", "too large", "absent"],
+    ids=["a typo", "too large", "absent", "UTF-16", "Windows-1252"],
 )
 def test_a_wrong_file_of_known_failures_is_refused(tmp_path, content, said):
     if content is not None:

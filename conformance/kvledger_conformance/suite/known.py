@@ -1,6 +1,5 @@
 """Known failures: scenarios and properties that a connector is expected to break, so that only new findings fail a run."""
 
-import codecs
 import difflib
 from collections.abc import Collection
 from pathlib import Path
@@ -46,6 +45,7 @@ def _text(path: Path) -> str:
         raise UsageError(f"--known {path} cannot be read: {error.strerror}", "name a text file") from error
     if len(data) > MOST_BYTES:
         raise UsageError(f"--known {path} is larger than 1 MiB", "name a text file with one scenario on each line")
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.decode("utf-16", errors="replace")
-    return data.decode("utf-8-sig", errors="replace")  # names are ASCII, so only a comment can have another encoding
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise UsageError(f"--known {path} is not UTF-8 text ({error})", "save it as UTF-8") from error
