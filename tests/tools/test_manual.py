@@ -108,9 +108,8 @@ def begins_without_a_command(text: str) -> bool:
 
 
 def unlisted_pages(index: str) -> list[str]:
-    """found.md only points to a page that has moved."""
     docs = ROOT / "docs"
-    listed = {docs / link.partition("#")[0] for link in ["README.md", "internals/found.md", *LINK.findall(index)]}
+    listed = {docs / link.partition("#")[0] for link in ["README.md", *LINK.findall(index)]}
     return sorted(name(page) for page in set(docs.rglob("*.md")) - listed)
 
 
