@@ -1,7 +1,7 @@
 """The content of a secret's file. No message of this module shows any part of a secret.
 
-A file has one secret, as raw bytes or as one line of hex or base64. While a secret is being changed, the file has two lines: the new
-secret, and then the old secret. Any other file is refused: read as another secret, it would lose all that is stored.
+A file has one secret, as raw bytes or as one line of hex or base64. While a secret is being changed, the file has two lines: the
+new secret, and then the old secret. Any other file is refused: read as another secret, it would lose all that is stored.
 """
 
 import base64
