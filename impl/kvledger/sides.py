@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
-logger = logging.getLogger("kvledger.connector")  # users know the start lines under this name
+logger = logging.getLogger(__name__)
 
 INHERITS = (
     "kvledger: this engine has no disk_dir, so it inherits the local store's disk tier in %s, and may write its KV there. "
@@ -481,9 +481,6 @@ def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
         is_same = settings.inherit_disk_dir
     else:
         is_same = folder_path(settings.disk_dir).resolve() == Path(info.disk)
-    if not info.disk or not is_same:
+    if info.ssd_tier or not info.disk or not is_same:
         return dataclasses.replace(settings, found_disks=info.ssd_tier)
-    if info.ssd_tier:
-        # A running store of 0.3.0 has that tier in `disk_dir`, and files beside it would take the room twice.
-        return dataclasses.replace(settings, found_disks=True, disk_dir=None)
     return dataclasses.replace(settings, disk_dir=info.disk, inherited_disk_size=info.disk_bytes or None)

@@ -20,7 +20,7 @@ from kvledger.vllm_glue.front_end import on_metrics_without_connector
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
 
-logger = logging.getLogger("kvledger.connector")  # users know the start lines under this name
+logger = logging.getLogger(__name__)
 
 _LEFT_OUT: dict[str, "WithoutStore"] = {}
 """The models whose connector this process has taken out of vLLM's configuration, by their served name."""

@@ -331,23 +331,6 @@ for user in (0, 65534):
     assert subprocess.check_output([sys.executable, "-c", script], timeout=120) == b"1\n0\n"
 
 
-def test_the_daemon_of_an_earlier_release_serves_over_tcp_and_one_line_says_so(local, monkeypatch, caplog):
-    caplog.set_level(logging.INFO)
-    writer = local(seed=1)
-    writer.move(Kind.STORE)
-    real = ensure_local_store
-
-    def earlier(settings):
-        attachment = real(settings)
-        attachment.info = replace(attachment.info, shares_memory=False)
-        return attachment
-
-    monkeypatch.setitem(globals(), "ensure_local_store", earlier)
-    reader = local()
-    assert (reader.move(Kind.LOAD).result, reader.shared_bytes("get")) == (Result.DONE, 0)
-    assert caplog.text.count("an earlier release started this store") == 1
-
-
 def test_the_daemon_takes_its_pages_before_the_first_put(alone):
     daemon = psutil.Process(alone(global_segment_size="256MiB").attachment.pid)
     wait_until(lambda: daemon.memory_info().shared >= 256 << 20)

@@ -5,7 +5,6 @@ import os
 import signal
 
 from kvledger.local_store.attachment import resize_local_store
-from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.settings.loading import load_settings
 from tests.support.commands import kvledger
@@ -36,10 +35,6 @@ def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start_st
     (tmp_path / "disk").write_text("a file")
     assert "nothing can be written" in json.loads(store_command("show", "--json"))["disk_problem"]
 
-    of_0_3_0 = {name: value for name, value in json.loads(to_line(info)).items() if name != "ssd_tier"}
-    assert read_answer(json.dumps(of_0_3_0).encode()).ssd_tier
-    assert not read_answer(json.dumps(of_0_3_0 | {"disk": ""}).encode()).ssd_tier
-
 
 def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stopped(start_store, tmp_path):
     lease = start_store("service", disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
@@ -68,9 +63,3 @@ def test_neither_a_check_nor_a_later_engine_passes_its_folder_on(start_store, tm
     caplog.clear()
     assert start_store().info.disk == ""
     assert "no disk tier" in caplog.text
-
-
-def test_the_inherited_folder_has_the_last_limit_that_an_engine_gave_it(start_store, tmp_path):
-    for size in ("1GiB", "2GiB", None):
-        start_store(disk_dir=str(tmp_path / "disk"), disk_size=size)
-    assert start_store().info.disk_bytes == 2048 * MIB

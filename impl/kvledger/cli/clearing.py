@@ -193,11 +193,6 @@ def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterat
             f"{again} {shlex.quote(str(root))}. If you have deleted the directory, also delete its note {note}"
         )
     info = show_local_store(given)
-    if info is not None and info.folders is None:
-        yield (
-            "an earlier release started the local store, so engines of that release may have other disk tiers. "
-            f"Run this for each of them: {again} DIR"
-        )
     if info is not None and set(info.users) - {os.getpid()}:
         yield (
             "other processes use the local store, and a running engine saves again what it has in its local prefix cache. "

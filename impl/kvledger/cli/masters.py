@@ -96,8 +96,7 @@ def listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | 
 def tags_in_memory(given: Settings) -> list[str]:
     """The `tenant_tag` of each kind of key that the tenant's engines load from the store's memory (`local_store/rejoin.py`)."""
     tag = tenant_tag(given.tenant_id)
-    info = show_local_store(given) if tag and given.uses_local_store else None
-    return [tag] if info is not None and info.has_tenants_in_keys else [tag, ""]
+    return [tag] if tag and given.uses_local_store and show_local_store(given) else [tag, ""]
 
 
 def tenants_if_told(settings: Settings) -> Mapping[str, Tenant] | None:

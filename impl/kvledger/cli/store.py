@@ -18,16 +18,15 @@ from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, conso
 from kvledger.cli.doctor import read_config, storage_node_settings
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import daemon, disk, owners, restart
+from kvledger.local_store import daemon, disk, owners
 from kvledger.local_store.attachment import (
     differences,
     ensure_local_store,
-    find_local_store,
     resize_local_store,
     show_local_store,
-    store_directory,
+    stop_local_store,
 )
-from kvledger.local_store.daemon_socket import DaemonInfo
+from kvledger.local_store.daemon_socket import DaemonInfo, OutdatedStoreError
 from kvledger.local_store.socket_server import ENDS
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.host.memory import readable
@@ -41,7 +40,6 @@ from kvledger.tiers.kinds import disk_tier
 
 LOOK_S = 0.5
 """Between two looks whether the store is still there."""
-_UNKNOWN = "unknown: an earlier release started this store"
 
 store = Commands(add_completion=False)
 
@@ -130,8 +128,7 @@ def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
 def _say_up(info: DaemonInfo, ending: str, *remarks: str) -> None:
     """One write, because a script may close the pipe after the first line."""
     up = f"the store is up; its master is at {info.master_address}. Ctrl-C {ending}"
-    owners_line = f"memory owners: {info.owners or _UNKNOWN}"
-    console.print("\n".join([up, info.describe(), *remarks, owners_line]))
+    console.print("\n".join([up, info.describe(), *remarks, f"memory owners: {info.owners}"]))
 
 
 @contextlib.contextmanager
@@ -211,7 +208,6 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
             disk_bytes=sum(folder.limit_bytes for folder in folders),
             disk_problem=next((folder.problem for folder in folders if folder.problem), ""),
         )
-    knows_users = found.takes_requests and settings.uses_local_store
     if as_json:
         values = {
             "running": True,
@@ -225,10 +221,9 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
             "disk_problem": found.disk_problem or None,
             "folders": [dataclasses.asdict(folder) for folder in folders],
             "ssd_tier": found.ssd_tier,
-            "scanning": False,  # for programs that were written for 0.3.0
             "owners": found.owners,
-            "processes": found.users if knows_users else None,
-            "stays_s": found.stays_s if knows_users else None,
+            "processes": found.users if settings.uses_local_store else None,
+            "stays_s": found.stays_s if settings.uses_local_store else None,
             "log": found.log or None,
         }
         console.print(json.dumps(values))
@@ -237,13 +232,12 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
         "address": found.master_address,
         "memory": readable(found.segment_bytes) + ("" if used is None else f", {readable(used)} used"),
         "disk": f"\n{'':9}".join(disks),
-        "owners": found.owners or _UNKNOWN,
+        "owners": found.owners,
     }
     if settings.uses_local_store:
         users = _users(found)
-        stays = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
-        lines["used by"] = (f"processes {users}" if users else "nobody") if knows_users else _UNKNOWN
-        lines["stays"] = stays if knows_users else _UNKNOWN
+        lines["used by"] = f"processes {users}" if users else "nobody"
+        lines["stays"] = f"{found.stays_s / 60:.0f} min {'after the last of them' if users else 'from now on'}"
         lines["log"] = found.log or "none: its directory cannot be written"
     for name, value in lines.items():
         console.print(f"{name:8} {value}")
@@ -253,7 +247,7 @@ def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
     """The folders of the local store's engines. The folder that the store passes on comes first."""
     if not settings.uses_local_store:
         return []
-    in_use = {info.disk, *(info.folders or ())}
+    in_use = {info.disk, *info.folders}
     states: list[disk_check.State] = []
     for root in stored_files.distinct(stored_files.local_store_folders(settings)):
         is_the_stores = bool(info.disk) and os.path.realpath(root) == os.path.realpath(info.disk)
@@ -283,23 +277,21 @@ def stop(kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """
     with told():
         settings = _local_settings(kv_transfer_config)
-        found = show_local_store(settings)  # before this command attaches, and is a user itself
-        attachment = find_local_store(settings)
-        if attachment is not None:
-            attachment.stop()
-        else:
-            restart.forget(store_directory(settings))  # a store that has crashed does not come back either
-    console.print("no store runs here" if attachment is None else f"the store at {attachment.master_address} has ended")
-    if found is not None and (found.users or not found.takes_requests):
+        try:
+            found = show_local_store(settings)
+        except OutdatedStoreError:
+            found = None
+        has_ended = stop_local_store(settings)
+    where = f" at {found.master_address}" if found else ""
+    console.print(f"the store{where} has ended" if has_ended else "no store runs here")
+    if found is not None and found.users:
         console.print(_left_behind(found))
 
 
 def _left_behind(info: DaemonInfo) -> str:
     """Who was using the store that has ended, and what follows for them. The daemon knows processes, not engines."""
     count = len(info.users)
-    if not info.takes_requests:
-        who = "an earlier release started it, so it is unknown whether engines were still using it"
-    elif count == 1:
+    if count == 1:
         who = f"1 process was still using it ({_users(info)})"
     else:
         who = f"{count} processes were still using it ({_users(info)}); one engine may have several"

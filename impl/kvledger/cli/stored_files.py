@@ -77,7 +77,7 @@ def local_store_folders(settings: Settings) -> list[Path]:
     """
     names = known_folders.noted(known_folders.notes_directory(settings))
     if (info := show_local_store(settings)) is not None:
-        names += [info.disk, *(info.folders or ())]
+        names += [info.disk, *info.folders]
     elif (crashed := restart.recall(store_directory(settings))) is not None:
         names += [crashed.disk_dir or "", crashed.ssd_tier_dir or ""]
     return [Path(name) for name in sorted(set(names)) if name]

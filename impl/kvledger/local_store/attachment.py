@@ -26,20 +26,21 @@ from pathlib import Path
 from typing import Literal
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import earlier_daemon, known_folders, restart
+from kvledger.local_store import known_folders, restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
     Request,
     connect,
     host_socket,
     named_directory,
+    peer,
     socket_name,
     talk,
     to_line,
 )
 from kvledger.local_store.disk import disk_root
 from kvledger.local_store.launch import launched_daemon, start_error
-from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable, shared_in_use
+from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable
 from kvledger.mooncake.master_http import list_keys as list_keys
 from kvledger.mooncake.master_http import used_bytes as used_bytes
 from kvledger.runtime.clock import running_time, wait_running
@@ -133,7 +134,7 @@ class LocalStore:
         try:
             self.info = show_local_store(settings) or self.info
             present = self.segment_bytes
-            size = grown_size(wanted_bytes, present, has=min(present, self.info.resident_bytes or shared_in_use()))
+            size = grown_size(wanted_bytes, present, has=min(present, self.info.resident_bytes))
             if size > present:
                 self.info = resize_local_store(settings, max(size, present + SMALLEST_SEGMENT)) or self.info
                 logger.info(
@@ -148,15 +149,7 @@ class LocalStore:
                 logger.warning("kvledger: the local store cannot grow: %s", error)
 
     def connect_for_memory(self) -> socket.socket | None:
-        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended.
-
-        Raises:
-            StoreError: the daemon shares no memory.
-        """
-        if not self.info.shares_memory:
-            raise StoreError(
-                "shared memory", None, "an earlier release started this store; `kvledger store stop` ends it"
-            )
+        """A new connection to the daemon, for `SharedMemory`. None if the daemon has ended."""
         return connect(socket_name(self.directory), ANSWER_TIMEOUT_S)
 
     def release(self) -> None:
@@ -168,17 +161,12 @@ class LocalStore:
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
         """End the daemon and its master now, whoever else uses them, and wait for that."""
-        with self._lock, contextlib.suppress(OSError):
-            if self.info.takes_requests:
-                self._connection.sendall(to_line(Request(ask="stop")))
-            elif not _at_end(self._connection, 0.0):  # otherwise another process may have the daemon's id by now
-                earlier_daemon.stop(self._connection)
-        ended = self.wait_ended(timeout_s)
-        self.release()
-        if not ended:
-            raise StoreError(
-                "local store", None, f"its daemon (pid {self.pid}) did not end in {timeout_s:g} s; kill it"
-            )
+        try:
+            with self._lock:
+                if self._connection.fileno() >= 0:
+                    _stop(self._connection, timeout_s)
+        finally:
+            self.release()
 
     def survive_exec(self) -> None:
         """The program that this process becomes by `os.exec...` holds the attachment from then on, until it ends."""
@@ -229,7 +217,7 @@ def _grow(store: LocalStore, settings: Settings) -> None:
     """Give the store the `global_segment_size` that somebody has set. Growing keeps every object."""
     wanted = settings.global_segment_size
     is_short = store.segment_bytes + SMALLEST_SEGMENT <= wanted and not settings.has_auto_size
-    if is_short and "global_segment_size" in settings.sources and store.info.takes_requests:
+    if is_short and "global_segment_size" in settings.sources:
         try:
             store.info = resize_local_store(settings, wanted) or store.info
         except (ConfigError, StoreError) as error:
@@ -301,6 +289,18 @@ def show_local_store(settings: Settings) -> DaemonInfo | None:
     return _answer_of(settings, Request(ask="show"), ANSWER_TIMEOUT_S)
 
 
+def stop_local_store(settings: Settings) -> bool:
+    """End this user's local store, even one that is too old to use. False if none runs. Raises as `find_local_store`."""
+    directory = store_directory(settings)
+    connection = connect(socket_name(directory), ANSWER_TIMEOUT_S)
+    if connection is None:
+        restart.forget(directory)  # a store that has crashed does not come back either
+        return False
+    with connection:
+        _stop(connection, STOP_TIMEOUT_S)
+    return True
+
+
 def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: bool = False) -> DaemonInfo | None:
     """Give the local store more memory, or less: then it begins empty, which `may_empty` has to allow. None if none runs.
 
@@ -308,14 +308,8 @@ def resize_local_store(settings: Settings, segment_bytes: int, *, may_empty: boo
     """
     if (found := show_local_store(settings)) is None:
         return None
-    if not found.takes_requests:
-        raise StoreError(
-            "resize",
-            None,
-            "an earlier release started this store, and its size is fixed; end it with `kvledger store stop`",
-        )
     request = Request(ask="resize", segment_bytes=segment_bytes, may_empty=may_empty)
-    return _answer_of(settings, request, resize_answer_timeout_s(found.owners or 0, ssd_tier=found.ssd_tier))
+    return _answer_of(settings, request, resize_answer_timeout_s(found.owners, ssd_tier=found.ssd_tier))
 
 
 def _answer_of(settings: Settings, request: Request, timeout_s: float) -> DaemonInfo | None:
@@ -365,10 +359,15 @@ def connect_to_host(settings: Settings) -> socket.socket | None:
 def _ask(directory: Path, request: Request, deadline: float) -> tuple[DaemonInfo, socket.socket] | None:
     """The daemon's answer, and the connection; None if none runs, or it ended meanwhile. Raises what it refuses with."""
     connection = connect(socket_name(directory), max(0.1, deadline - running_time()))
-    if connection is None:
-        is_default = directory == Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
-        return earlier_daemon.join(None if is_default else directory)
-    return talk(connection, request, deadline)
+    return None if connection is None else talk(connection, request, deadline)
+
+
+def _stop(connection: socket.socket, timeout_s: float) -> None:
+    with contextlib.suppress(OSError):  # the daemon has ended already
+        connection.sendall(to_line(Request(ask="stop")))
+    if not _at_end(connection, timeout_s):
+        pid, _ = peer(connection)
+        raise StoreError("local store", None, f"its daemon (pid {pid}) did not end in {timeout_s:g} s; kill it")
 
 
 def _at_end(connection: socket.socket, timeout_s: float) -> bool:
@@ -389,7 +388,7 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
             f"the local store runs with {info.segment_bytes} bytes, {'less' if info.segment_bytes < wanted else 'more'} than "
             f"the {wanted} asked for (global_segment_size); to change that: kvledger store resize {wanted}"
         )
-    if (info.owners or 1) < (settings.store_owners or 1):
+    if info.owners < (settings.store_owners or 1):
         yield f"store_owners = {settings.store_owners} has no effect: the local store already runs with fewer; {anew}"
     if root is not None and not (info.ssd_tier and str(root) == info.disk):
         yield f"Mooncake's SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"

@@ -12,7 +12,6 @@ import contextlib
 import json
 import logging
 import os
-import select
 import signal
 import socket
 import sys
@@ -119,7 +118,6 @@ def main() -> None:
 
     The daemon writes one byte to the descriptor `--report` when it listens. If the daemon ends, the launcher writes its status
     there. The starter ends the launcher once the daemon answers, so that the daemon is nobody's child.
-    A running engine of 0.3 gives no `--report` after an upgrade, and connects as soon as the launcher has ended.
     """
     parser = argparse.ArgumentParser(prog="python -m kvledger.local_store.daemon", description=main.__doc__)
     parser.add_argument("--directory", type=Path, required=True)
@@ -127,7 +125,7 @@ def main() -> None:
     parser.add_argument("--owners", type=int)
     parser.add_argument("--disk", type=json.loads, default={}, help="the settings of the disk, as JSON")
     parser.add_argument("--start-timeout-s", type=float, required=True)
-    parser.add_argument("--report", type=int)
+    parser.add_argument("--report", type=int, required=True)
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     os.umask(0o077)
@@ -139,21 +137,13 @@ def main() -> None:
         os.dup2(log, stream)
     os.close(log)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if the starter ignores this signal, Linux would drop the status
-    launchers_end, daemons_end = os.pipe()  # the daemon closes its end when it listens
     if daemon_pid := os.fork():
         listener.close()
-        os.close(daemons_end)
-        if options.report is None:
-            select.select([launchers_end], [], [], options.start_timeout_s)
-        else:
-            _, status = os.waitpid(daemon_pid, 0)
-            _report(options.report, b"%d\n" % os.waitstatus_to_exitcode(status))
+        _, status = os.waitpid(daemon_pid, 0)
+        _report(options.report, b"%d\n" % os.waitstatus_to_exitcode(status))
         os._exit(0)
     listener.listen(_WAITING)  # here: guests are told the id of the process that does it
-    os.close(launchers_end)
-    os.close(daemons_end)
-    if options.report is not None:
-        _report(options.report, LISTENS)
+    _report(options.report, LISTENS)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
     settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
     _serve(listener, options.directory, path, settings, options.start_timeout_s)

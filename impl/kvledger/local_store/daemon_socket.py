@@ -41,6 +41,10 @@ MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
 
 
+class OutdatedStoreError(StoreError):
+    """The store's memory may have the KV of several tenants under the same keys, so nobody may use it."""
+
+
 def socket_name(directory: Path) -> str:
     """The name of this user's store of that folder."""
     digest = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
@@ -109,10 +113,9 @@ def make_private(directory: Path) -> None:
 class Request:
     """What a guest wants.
 
-    "lease" asks for an attachment (daemons and engines of earlier releases know this word).
-    The store then stays as long as this connection, and `linger_s` after it. "resize": to `segment_bytes`; a smaller
-    store begins empty, which `may_empty` has to allow. An attachment that `only_renews` has no effect on a store that no
-    engine has used yet, so a start that fails leaves no store behind.
+    "lease" asks for an attachment. The store then stays as long as this connection, and `linger_s` after it. "resize":
+    to `segment_bytes`; a smaller store begins empty, which `may_empty` has to allow. An attachment that `only_renews` has
+    no effect on a store that no engine has used yet, so a start that fails leaves no store behind.
 
     An attachment names its `disk_dir`, so that commands find that folder. Only `kvledger store` sets `shares_folder`, which
     passes the folder on to engines that have none, in place of the folder that the store was started with.
@@ -144,18 +147,16 @@ class DaemonInfo:
     """The processes that hold an attachment; 0 for one of another PID namespace."""
     stays_s: float
     """How long the store stays if nobody uses it from now on."""
-    owners: int | None = None
-    """The number of memory owners. The daemon of an earlier release does not send it."""
-    takes_requests: bool = True
-    """False for the daemon of `earlier_daemon.py`. Then `users` and `stays_s` are unknown."""
+    owners: int = 1
+    """The number of memory owners."""
     shares_memory: bool = False
     """Whether the daemon takes MEMORY_REQUEST."""
     endpoints: Sequence[str] = ()
     """How the master names the memory owners of this process."""
     disk: str = ""
     """The directory of the `ssd_tier`, or else the folder that engines without a `disk_dir` use. Empty if there is neither."""
-    folders: Sequence[str] | None = None
-    """The folders that attachments have named. The daemon of an earlier release does not send them."""
+    folders: Sequence[str] = ()
+    """The folders that attachments have named."""
     disk_bytes: int = 0
     """The limit that the store was given; 0 if the folder or Mooncake chooses it."""
     ssd_tier: bool = False
@@ -164,10 +165,10 @@ class DaemonInfo:
     """What is wrong with the SSD tier."""
     inherited: str = ""
     """Limits of the first engine that the daemon could not undo."""
-    resident_bytes: int | None = dataclasses.field(default=None, compare=False)
-    """The memory that the daemon has taken so far. The daemon of an earlier release does not send it."""
-    has_tenants_in_keys: bool = False
-    """False for the daemon of a release up to 0.8.0, whose engines gave the objects of all tenants the same keys."""
+    resident_bytes: int = dataclasses.field(default=0, compare=False)
+    """The memory that the daemon has taken so far."""
+    has_tenants_in_keys: bool = True
+    """Always true. Without this field, a running engine of 0.9.0 with a named tenant would load the default tenant's KV."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""
@@ -206,11 +207,15 @@ def read_answer(line: bytes) -> DaemonInfo:
 
     Raises:
         ConfigError, StoreError: the daemon has refused the request.
+        OutdatedStoreError: it is the daemon of 0.8.0 or earlier.
     """
     values = json.loads(line)
     if "error" in values:
         raise {"ConfigError": ConfigError, "StoreError": StoreError}[values["error"]](*values["about"])
-    values.setdefault("ssd_tier", bool(values.get("disk")))  # a daemon of 0.3.0 has no other kind of disk
+    if "has_tenants_in_keys" not in values:
+        remedy = "end it with `kvledger store stop`" if values["master_pid"] else "restart that `kvledger store`"
+        cause = f"kvledger 0.8.0 or earlier has started this store (process {values['pid']})"
+        raise OutdatedStoreError("local store", None, f"{cause}; {remedy}, which keeps its files on the disk")
     return DaemonInfo(**_known_fields(DaemonInfo, values))
 
 

@@ -30,7 +30,7 @@ from kvledger.runtime.times import (
 )
 from kvledger.settings.config import Settings
 
-logger = logging.getLogger("kvledger.local_store.attachment")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 LAUNCH_TIMEOUT_S = 30.0
 _LOG_TAIL_LINES = 20

@@ -26,7 +26,7 @@ def rejoining(connect: ConnectStore, attachment: LocalStore, own: Settings) -> C
             )
         there = settings.attached_to(attachment.master_address)
         client = connect(there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-        if settings.tenant_id != DEFAULT_TENANT and attachment.info.has_tenants_in_keys:
+        if settings.tenant_id != DEFAULT_TENANT:
             return cast("StoreClient", _WithoutDefaultTenant(completed(client)))
         return client
 

@@ -45,8 +45,8 @@ class _View:
 
     connection: socket.socket
     spans: list[tuple[Span, Mapping]]
-    endpoints: frozenset[str] = frozenset()
-    """How the master names the daemon's storage nodes. The daemon of an earlier release does not say."""
+    endpoints: frozenset[str]
+    """How the master names the daemon's storage nodes."""
     _stretches: list[tuple[int, int, int]] = field(default_factory=list, init=False)
     """The mapped part of each span: its beginning and end in the daemon, and its distance to this process's addresses."""
 
@@ -54,9 +54,6 @@ class _View:
         for span, mapping in self.spans:
             size = min(span.size, mapping.size - span.offset) if span.offset >= 0 else 0
             self._stretches.append((span.address, span.address + size, mapping.address + span.offset - span.address))
-
-    def has(self, owner: str) -> bool:
-        return owner in self.endpoints or not self.endpoints
 
     def find(self, address: int, size: int) -> int:
         """Where this process sees these bytes of the daemon; 0 if it does not."""
@@ -136,7 +133,7 @@ class SharedMemory:
             return None
         different, objects = list(dict.fromkeys(keys)), {}
         for key, (there, size, endpoint) in zip(different, self._client.locate(different), strict=True):
-            if view.has(endpoint) and (address := view.find(there, size)):
+            if endpoint in view.endpoints and (address := view.find(there, size)):
                 objects[key] = address, size
             elif size:
                 self.say_once("some objects lie outside this host's shared memory, and are read over TCP")
@@ -151,7 +148,7 @@ class SharedMemory:
     ) -> list[int] | None:
         """Like `StoreClient.put_near`. None if the caller must put the objects itself, as for an owner on another host."""
         view, staging = self._view, self._staging
-        if view is None or staging is None or not all(map(view.has, owners[:1])):
+        if view is None or staging is None or not view.endpoints.issuperset(owners[:1]):
             return None
         offsets = [pointer - staging.address for pointer in pointers]
         if not all(map(staging.holds, offsets, sizes)):

@@ -36,7 +36,7 @@ from kvledger.runtime.times import (
     resize_timeout_s,
 )
 
-logger = logging.getLogger("kvledger.local_store.daemon")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 STARTER_TIMEOUT_S = 5.0  # whoever has started the daemon asks it at once
 FIRST_ENGINE_S = 30.0  # how long a fresh daemon waits for its first engine, whatever the linger time

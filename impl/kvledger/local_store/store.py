@@ -142,9 +142,7 @@ class Store:
             folder = DiskTier(Path(name), default_size=size)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
             threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
-        # With an outdated limit, an engine of 0.6.0 that inherits the folder could shrink it.
-        has_new_limit = name == self._settings.disk_dir and size is not None
-        if (is_shared or has_new_limit) and self.disk is None:
+        if is_shared and self.disk is None:
             self._settings = replace(self._settings, disk_dir=name, disk_size=size)
             self.remember_settings(self.owners.segment_bytes)
 
@@ -171,7 +169,6 @@ class Store:
             users=[],
             stays_s=0.0,
             shares_memory=self.shares_memory,
-            has_tenants_in_keys=True,
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
             folders=sorted(self._folders),

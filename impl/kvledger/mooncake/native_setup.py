@@ -29,7 +29,7 @@ from kvledger.mooncake.ssd_folder import EVICT_UNUSED, WRITE_SOON, SsdFolder, cl
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
 
-logger = logging.getLogger("kvledger.mooncake.client")  # logging configurations know this name
+logger = logging.getLogger(__name__)
 
 CONNECT_TIMEOUT_S = 5.0
 REFRESH = "MC_TE_METADATA_REFRESH_INTERVAL_SECONDS"

@@ -36,11 +36,7 @@ def try_set_up(settings: Settings) -> None:
 
 def _main() -> None:
     """The child gives no memory, or other engines would store their blocks there."""
-    given = pickle.load(sys.stdin.buffer)
-    if isinstance(given, Settings):
-        # A running engine of 0.6.0 sends its settings by position, which no longer fits. That engine joins without a trial.
-        os._exit(0)
-    settings = Settings(**given)
+    settings = Settings(**pickle.load(sys.stdin.buffer))
     try:
         client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
     except KvledgerError as error:

@@ -51,6 +51,7 @@ _TP_SIZES = "share_tp decides what engines of other tensor parallel sizes share"
 # Known names that change nothing here: accepted from every source, with a line that says why.
 _WITHOUT_EFFECT: Mapping[str, str] = {
     # vLLM's in-tree connector, 0.32 to 0.36
+    "load_async": "loads are always asynchronous: a request waits for its load while others run",
     "store_tp_size": _TP_SIZES,
     "enable_store_tp_lcm": _TP_SIZES,
     "prefill_tp_sizes": _TP_SIZES,
@@ -71,9 +72,6 @@ _WITHOUT_EFFECT: Mapping[str, str] = {
     "client_server_address": "kvledger starts its own store clients",
     "transfer_timeout": "this is another program's setting; kvledger's is transfer_timeout_s",
     "standalone_storage": "where other processes own the store's memory, set mode to standalone-store",
-    # earlier releases of kvledger
-    "load_async": "loads are always asynchronous: a request waits for its load while others run",
-    "fault_delay_ms": "this was a testing aid of earlier releases",
 }
 
 # Values by which other readers of the shared file mean "not set".

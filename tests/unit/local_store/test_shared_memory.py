@@ -25,7 +25,7 @@ def test_no_put_follows_a_put_that_has_timed_out(monkeypatch):
     ranks, daemons = socket.socketpair()
     with ranks, daemons:
         ranks.settimeout(0.01)
-        shared._view = shared_memory._View(ranks, [])
+        shared._view = shared_memory._View(ranks, [], frozenset())
         assert shared.put(["first"], [address], [64], keep=False) == [Code.TRANSFER_FAIL]
         spare.join(HANG_S)
         assert b"second" not in daemons.recv(4096)

@@ -62,7 +62,7 @@ def test_the_limits_fit_each_other_and_the_default_settings(relation):
 @pytest.mark.parametrize("ssd_tier", [False, True])
 def test_a_resize_is_awaited_until_the_daemon_gives_up(monkeypatch, ssd_tier):
     """Otherwise the command tells the user to end a healthy daemon, which is still reading its SSD tier."""
-    running = SimpleNamespace(takes_requests=True, owners=2, ssd_tier=ssd_tier)
+    running = SimpleNamespace(owners=2, ssd_tier=ssd_tier)
     monkeypatch.setattr(attachment, "show_local_store", lambda _settings: running)
     monkeypatch.setattr(attachment, "_answer_of", lambda _settings, _request, timeout_s: timeout_s)
     awaited_s = attachment.resize_local_store(DEFAULTS, 1 << 30)

@@ -279,7 +279,6 @@ WITHOUT_MEANING: dict[str, list[object]] = {
     "lookup_prefetch_limit": [64],
     "lookup_prefetch_ttl_s": [30.0],
     "reuse_pd_transfer_engine": [True],
-    "fault_delay_ms": [0, 20.0],
     "enable_ssd_offload": [True],
     "ssd_offload_path": ["/nvme"],
     "enable_client_http_server": [False],
