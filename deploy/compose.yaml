@@ -34,10 +34,8 @@ services:
     environment:
       - KVLEDGER_MASTER_SERVER_ADDRESS=master:50051
       - KVLEDGER_GLOBAL_SEGMENT_SIZE=${STORE_SIZE:-16GiB}
-      # An earlier image refuses a setting that it does not know, even an empty one. So these two lines are settings only
-      # with DISK_SIZE, and they use disk_dir, the earlier name of ssd_tier_dir.
-      - ${DISK_SIZE:+KVLEDGER_}DISK_DIR=/var/cache/kvledger
-      - ${DISK_SIZE:+KVLEDGER_}DISK_SIZE=${DISK_SIZE:-}
+      - KVLEDGER_SSD_TIER_DIR${DISK_SIZE:+=/var/cache/kvledger}  # a name without "=" stays unset
+      - KVLEDGER_DISK_SIZE${DISK_SIZE:+=}${DISK_SIZE:-}
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - NVIDIA_VISIBLE_DEVICES=void
     volumes: ["socket:/run/kvledger", "disk:/var/cache/kvledger"]
@@ -55,7 +53,7 @@ services:
     environment:
       - KVLEDGER_MASTER_SERVER_ADDRESS=master:50051
       - KVLEDGER_MODE=standalone-store
-      - DEFAULT_KVLEDGER_START_WITHOUT_STORE=true  # an earlier image ignores a default, but may refuse the setting
+      - DEFAULT_KVLEDGER_START_WITHOUT_STORE=true  # the next line lets your shell override it
       - KVLEDGER_START_WITHOUT_STORE
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused

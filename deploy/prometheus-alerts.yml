@@ -366,12 +366,7 @@ groups:
           runbook: docs/guides/monitoring.md#kvledgerenginealone
 
       - alert: KvledgerEnginesDoNotShare
-        # Engines of 0.2 have only `namespace`. A scrape job with its own label of that name calls it exported_namespace.
-        expr: >-
-          count by (job, model_name) (count by (job, model_name, key_prefix, hash_seed) (
-          vllm:kvledger_info{key_prefix!=""} == 1)) > 1
-          or count by (job, model_name) (count by (job, model_name, namespace) (
-          label_replace(vllm:kvledger_info == 1, "namespace", "$1", "exported_namespace", "(.+)"))) > 1
+        expr: count by (job, model_name) (count by (job, model_name, key_prefix, hash_seed) (vllm:kvledger_info == 1)) > 1
         for: 1h
         labels: { severity: info }
         annotations:

@@ -14,6 +14,7 @@ from pathlib import Path
 from bench.commits import add_todays_names
 from tests.support.programs import missing
 
+LAST_RELEASE = "71efb5e8"
 PROMISED = json.loads((Path(__file__).parents[1] / "unit" / "promises.json").read_bytes())
 P = inspect.Parameter
 

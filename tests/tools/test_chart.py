@@ -216,7 +216,6 @@ def test_prometheus_reaches_the_metrics_port_of_the_rust_front_end(values, port,
     assert engine["ports"][1] == {"name": "metrics", "containerPort": port}
     assert manifests["PodMonitor/kv-engines"]["spec"]["podMetricsEndpoints"][1]["port"] == "metrics"
     assert manifests["NetworkPolicy/kv-engines"]["spec"]["ingress"][-1]["ports"] == [{"port": port}]
-    # An earlier image refuses both the option and the setting.
     assert engine["livenessProbe"]["exec"]["command"][4:] == options
     assert ("METRICS_ADDRESS" in str(engine["env"])) == bool(options)
 
@@ -250,15 +249,6 @@ def test_an_autoscaler_can_choose_the_number_of_pods(default, role):
     wanted = copy.deepcopy(default)
     del wanted[f"Deployment/kv-{role}"]["spec"]["replicas"]
     assert render({f"{role}.replicas": None}) == render({}, f"--set={role}.replicas=null") == wanted
-
-
-@pytest.mark.parametrize("defaults", sorted(Path(__file__).with_name("chart_values").iterdir()), ids=lambda f: f.stem)
-def test_an_upgrade_that_reuses_the_values_of_an_earlier_chart_is_like_a_new_install(default, tmp_path, defaults):
-    """With `--reuse-values`, helm takes the earlier chart's defaults in place of this chart's."""
-    chart = shutil.copytree(CHART, tmp_path / "chart")
-    shutil.copy(defaults, chart / "values.yaml")
-    assert render({}, chart=chart) == default
-    assert render(EVERYTHING, chart=chart) == render(EVERYTHING)
 
 
 @pytest.mark.parametrize(
@@ -428,7 +418,7 @@ def test_the_chart_in_the_wheel_is_complete(everything, tmp_path):
 
 
 def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see():
-    manifests = render({"sharedMemory": True, "owners.settings": {"disk_dir": "/disk"}})
+    manifests = render({"sharedMemory": True, "owners.settings": {"ssd_tier_dir": "/disk"}})
     validate(manifests)
     assert "PodDisruptionBudget/kv-owners" not in manifests
     manifests["Deployment/kv-owners"] = manifests["DaemonSet/kv-owners"]
@@ -445,7 +435,7 @@ def test_with_shared_memory_each_node_has_an_owner_whose_socket_its_engines_see(
 
 
 def test_engines_keep_their_folder_on_a_claim_and_leave_the_store_alone():
-    common = {"settings": {"disk_dir": "/of-owners"}}
+    common = {"settings": {"ssd_tier_dir": "/of-owners"}}
     manifests = render(common | {"engines.diskClaim": "123", "engines.settings": {"disk_size": "1TiB"}})
     validate(manifests)
     [volume] = [one for one in pod(manifests, "engines")["volumes"] if "persistentVolumeClaim" in one]

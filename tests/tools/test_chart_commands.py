@@ -181,10 +181,22 @@ def with_empty_dir(role, limit):
     }
 
 
-def test_a_common_disk_that_only_owners_have_mounted_stays_theirs(default):
-    manifests = render(with_empty_dir("owners", "9Gi") | {"settings": {"disk_dir": "/mnt/disk", "disk_size": "9GiB"}})
-    assert pod(manifests, "engines") == pod(default, "engines")
-    assert settings(manifests, "owners").disk_size == 9 * GIB
+@pytest.mark.parametrize(
+    "values",
+    [
+        {"settings": {"disk_dir": "/mnt/disk"}},
+        {"owners.settings": {"disk_dir": "/mnt/disk"}},
+        {"owners.env": [{"name": "KVLEDGER_DISK_DIR", "value": "/mnt/disk"}]},
+    ],
+)
+def test_a_disk_dir_for_the_owners_is_refused_with_the_setting_that_they_have(values):
+    with pytest.raises(RefusedError, match=r"disk_dir is /mnt/disk.*owners\.settings\.ssd_tier_dir"):
+        render(values)
+
+
+@pytest.mark.parametrize("values", [{"engines.diskClaim": "files"}, {"engines.settings": {"disk_dir": "/mnt/disk"}}])
+def test_the_engines_disk_tier_does_not_reach_the_owners(default, values):
+    assert pod(render(values), "owners") == pod(default, "owners")
 
 
 @pytest.mark.parametrize(
@@ -195,9 +207,9 @@ def test_a_common_disk_that_only_owners_have_mounted_stays_theirs(default):
         ("engines", 10 * GIB, {"engines.env": [{"name": "KVLEDGER_DISK_DIR", "value": "/mnt/disk"}]}, 9216),
         ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": "9 GB"}}, 9216),
         ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk", "disk_size": GIB}}, 1024),
-        ("engines", "10Gi", {"settings": {"disk_dir": "/mnt/disk", "disk_size": "1TiB"}}, 9216),
-        ("owners", "10Gi", {"settings": {"disk_dir": "/mnt/disk"}}, 9216),
-        ("owners", "10Gi", {"settings": {"ssd_tier_dir": "/mnt/disk", "disk_dir": "/of-engines"}}, 9216),
+        ("engines", "10Gi", {"engines.settings": {"disk_dir": "/mnt/disk"}, "settings": {"disk_size": "1TiB"}}, 9216),
+        ("owners", "10Gi", {"owners.settings": {"ssd_tier_dir": "/mnt/disk"}}, 9216),
+        ("owners", "10Gi", {"settings": {"ssd_tier_dir": "/mnt/disk"}}, 9216),
     ],
 )
 def test_a_disk_stays_within_its_empty_dir(role, limit, values, mib):
@@ -215,13 +227,14 @@ def test_a_disk_stays_within_its_empty_dir(role, limit, values, mib):
     ],
 )
 def test_a_disk_that_would_exceed_its_empty_dir_is_refused(role, limit, size, remedy):
+    name = "disk_dir" if role == "engines" else "ssd_tier_dir"
     with pytest.raises(RefusedError, match=remedy):
-        render(with_empty_dir(role, limit) | {f"{role}.settings": {"disk_dir": "/mnt/disk", "disk_size": size}})
+        render(with_empty_dir(role, limit) | {f"{role}.settings": {name: "/mnt/disk", "disk_size": size}})
 
 
 def test_every_master_for_owners_with_disks_brings_hits_back_into_memory(default):
     flags = {"--promotion_on_hit=true", "--promotion_admission_threshold=1", "--promotion_max_per_heartbeat=256"}
-    disks = [{"owners.settings": {name: "/disk"}} for name in ("ssd_tier_dir", "disk_dir")]
+    disks = [{where: {"ssd_tier_dir": "/disk"}} for where in ("settings", "owners.settings")]
     for values in (*disks, {"master.args": ["--enable_offload=true"]}):
         assert flags <= set(container(render(values), "master")["args"])
     assert flags <= set(compose()["master"]["command"])
@@ -265,8 +278,8 @@ def with_values(environment):
 
 @pytest.mark.parametrize(("size", "disk"), [("", (None, None)), ("9GiB", ("/var/cache/kvledger", 9 * GIB))])
 def test_compose_has_a_disk_if_it_has_a_size(size, disk):
-    owner = load_settings({}, compose(DISK_SIZE=size)["owner"]["environment"])
-    assert (owner.tier_dir, owner.disk_size) == disk
+    owner = load_settings({}, with_values(compose(DISK_SIZE=size)["owner"]["environment"]))
+    assert (owner.disk_dir, owner.ssd_tier_dir, owner.disk_size) == (None, *disk)
 
 
 def test_compose_publishes_only_the_engine_and_only_on_loopback():

@@ -10,7 +10,7 @@ import yaml
 
 from tests.support.charts import CHART, REQUIRED
 from tests.support.cluster import Cluster
-from tests.support.earlier import unpack
+from tests.support.earlier import LAST_RELEASE, unpack
 
 pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
 
@@ -105,69 +105,14 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
     restricted.wait_for_pods(master=1, owners=1, engines=1)
 
 
-@pytest.mark.parametrize(
-    ("commit", "master_stays"),
-    [
-        ("3b29f12", False),
-        ("1a1d6a3", True),
-        ("a9fd6cd", True),
-        ("e2db1c6", True),
-        ("707c5a6", True),
-        ("44b12d83", True),
-        ("1175ceb7", True),
-        ("2cf16f75", True),
-    ],
-)
-def test_an_earlier_chart_can_be_upgraded(cluster, tmp_path, commit, master_stays):
-    unpack(commit, tmp_path)
-    release = Release(cluster)
-    release.install({}, tmp_path / "deploy/chart")
-    [master] = release.masters()
-    release.upgrade({})
-    assert (master in release.masters()) == master_stays
-    release.when("pods", lambda pods: "KVLEDGER_START_WITHOUT_STORE" in str(pods), "engines")
-
-
-@pytest.mark.parametrize(("commit", "prefix"), [("e2db1c6", "DEFAULT_"), ("707c5a6", "")])
-def test_only_an_image_that_runs_with_the_plain_variable_keeps_it(cluster, tmp_path, commit, prefix):
-    unpack(commit, tmp_path)
-    release = Release(cluster)
-    release.install({}, tmp_path / "deploy/chart")
-    for values, wanted in (({}, prefix), ({}, prefix), ({"engines.image": "other:2"}, "DEFAULT_")):
-        release.upgrade(values)
-        [engine] = release.seen("deployments", "engines")["spec"]["template"]["spec"]["containers"]
-        names = [one["name"] for one in engine["env"] if one["name"].endswith("START_WITHOUT_STORE")]
-        assert names == [f"{wanted}KVLEDGER_START_WITHOUT_STORE"]
-
-
-@pytest.mark.parametrize("commit", ["44b12d83", "1175ceb7", "2cf16f75"])
-def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path, commit):
-    unpack(commit, tmp_path)
+def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path):
+    unpack(LAST_RELEASE, tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")
     before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}
     for values, restarted in (({}, []), ({"engines.image": "other:2"}, ["engines"])):
         release.upgrade(values)
         assert [role for role in before if release.seen("deployments", role)["spec"] != before[role]] == restarted
-
-
-def test_an_upgrade_can_leave_the_owners_of_0_4_0_on_their_nodes(cluster, tmp_path):
-    unpack("e2db1c6", tmp_path)
-    release = Release(cluster)
-    release.install({"sharedMemory": True, "engines.nodeSelector": {"pool": "a"}}, tmp_path / "deploy/chart")
-    before = release.seen("daemonsets", "owners")["spec"]
-    release.upgrade({"owners.nodeSelector": {}, "owners.tolerations": []})
-    assert release.seen("daemonsets", "owners")["spec"] == before
-
-
-def test_an_upgrade_without_the_new_default_does_not_restart_the_engines(cluster, tmp_path):
-    unpack("e2db1c6", tmp_path)
-    release = Release(cluster)
-    release.install({}, tmp_path / "deploy/chart")
-    before = release.seen("deployments", "engines")["spec"]
-    for options in (["--set=engines.settings.start_without_store=null"], []):
-        release.upgrade({}, *options)
-        assert release.seen("deployments", "engines")["spec"] == before
 
 
 def test_the_master_stays_while_the_rest_of_the_release_changes(cluster):

@@ -1,14 +1,18 @@
-"""With the same values, today's chart and compose file restart nothing that those of 0.6.0 to 0.8.0 have started.
+"""With the same values, today's chart and compose file restart nothing that those of the last release have started.
 
-The exception is an engine with a model in a volume, which gets a place for its digests.
+The changelog names the exceptions: an engine with a model in a volume, and Compose's storage node.
 """
+
+import json
+import shutil
 
 import pytest
 import yaml
 
-from tests.support.charts import CHART, DEPLOY, output, render
-from tests.support.earlier import unpack
+from tests.support.charts import CHART, DEPLOY, compose, output, render, started_with
+from tests.support.earlier import LAST_RELEASE, run_with, unpack
 from tests.tools.test_chart import EVERYTHING
+from tests.tools.test_chart_commands import with_values
 
 pytestmark = [pytest.mark.long, pytest.mark.short, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
 
@@ -29,10 +33,10 @@ MONITORING = ("PrometheusRule/", "ConfigMap/")
 """The alerts and the dashboard may change, because no pod reads them."""
 
 
-@pytest.fixture(scope="module", params=["44b12d83", "1175ceb7", "2cf16f75"])
-def earlier(request, tmp_path_factory):
+@pytest.fixture(scope="module")
+def earlier(tmp_path_factory):
     folder = tmp_path_factory.mktemp("old")
-    unpack(request.param, folder)
+    unpack(LAST_RELEASE, folder)
     return folder / "deploy"
 
 
@@ -66,6 +70,14 @@ def test_a_new_image_restarts_only_the_roles_that_get_it(earlier, name, key, rol
     assert {one.partition("/kv-")[2] for one in changed} == roles
 
 
+def test_an_upgrade_that_reuses_the_values_is_like_a_new_install(earlier, tmp_path):
+    """With `--reuse-values`, helm takes the earlier chart's defaults in place of this chart's."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(earlier / "chart/values.yaml", chart)
+    for values in ({}, EVERYTHING):
+        assert render(values, chart=chart) == render(values)
+
+
 def service_hashes(deploy, **variables):
     """Compose replaces a container if this hash of its service changes."""
     text = output("docker-compose", "--file", deploy / "compose.yaml", "config", "--hash=*", **variables)
@@ -75,11 +87,29 @@ def service_hashes(deploy, **variables):
 @pytest.mark.parametrize(
     "variables", [{}, {"IMAGE": "mine:1", "STORE_SIZE": "64GiB", "DISK_SIZE": "9GiB", "SECRET_FILE": "/etc/secret"}]
 )
-def test_the_same_variables_give_the_same_services(earlier, variables):
-    assert service_hashes(DEPLOY, **variables) == service_hashes(earlier, **variables)
+def test_the_same_variables_restart_only_the_storage_node(earlier, variables):
+    before, today = (service_hashes(deploy, **variables) for deploy in (earlier, DEPLOY))
+    assert {name for name in before if today[name] != before[name]} == {"owner"}
 
 
 def test_a_new_image_changes_each_service(earlier):
     before = service_hashes(earlier)
     today = service_hashes(DEPLOY, IMAGE="kvledger-serve:2")
     assert {name for name in before if today[name] != before[name]} == {"master", "owner", "engine"}
+
+
+READER = """
+import json, sys
+from kvledger.settings.loading import load_settings
+for variables in json.loads(sys.argv[1]):
+    load_settings({}, variables)
+"""
+
+
+def test_the_image_of_the_last_release_accepts_todays_settings(tmp_path):
+    """An upgrade of the chart or of the compose file keeps the user's image."""
+    manifests = [one for values in (EVERYTHING, VALUES["SSD tier"]) for one in render(values).values()]
+    pods = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] in ("Deployment", "DaemonSet")]
+    given = [started_with(pod["containers"][0])[1] for pod in pods]
+    given += [with_values(service["environment"]) for service in compose(DISK_SIZE="9GiB").values()]
+    run_with(LAST_RELEASE, tmp_path, "-c", READER, json.dumps(given))

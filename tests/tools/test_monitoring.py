@@ -2,7 +2,7 @@
 
 What exists is what vLLM's own logger registers, with kvledger as its connector. Whether the expressions are right,
 Prometheus' own promtool says. tests/real/e2e/test_alerts.py fires each alert with a real fault; this file has the cases that need
-hours of history or an engine of an earlier release.
+hours of history.
 """
 
 import json
@@ -92,7 +92,6 @@ WELL = {
     "pinned_blocks_limit": "100x180",
     'info{model_name="m",namespace="a",key_prefix="a"}': "1x180",
     'info{model_name="m",namespace="a",key_prefix="a.earlier"}': "0x180",
-    'info{model_name="m",namespace="a",version="0.2.0"}': "1x180",
     "alone": "0x170 1x5 0x5",
     'store_capacity_bytes{store="s",tier="memory"}': "100x100 50x5 95x75",
     'store_read_timestamp_seconds{store="s"}': "0+60x180",
@@ -110,7 +109,7 @@ WELL = {
 OTHER_KEYS = [
     'namespace="a",key_prefix="a.private"',
     'namespace="a",key_prefix="a",hash_seed="other"',
-    'namespace="b",version="0.2.0"',
+    'namespace="b",key_prefix="b"',
 ]
 
 

@@ -32,22 +32,23 @@
 {{- range $name, $value := $own.settings }}{{ $_ := set $given (print "KVLEDGER_" (upper $name)) $value }}{{ end }}
 {{- range $own.env }}{{ $_ := set $given .name .value }}{{ end }}
 
-{{- /* Only owners have Mooncake's SSD tier. */}}
-{{- if $isEngine }}{{ $_ := unset $variables "KVLEDGER_SSD_TIER_DIR" }}{{ end }}
-{{- if and $isEngine (not (hasKey $given "KVLEDGER_DISK_DIR")) }}
-  {{- $common := $variables.KVLEDGER_DISK_DIR }}
-  {{- if $own.diskClaim }}
+{{- /* Only engines have a disk tier, and only owners have Mooncake's SSD tier. */}}
+{{- $remedy := "use engines.settings.disk_dir for the engines' disk tier, or owners.settings.ssd_tier_dir for Mooncake's SSD tier" }}
+{{- with (.top.Values.settings).disk_dir }}
+  {{- fail (printf "settings.disk_dir is %v, but only engines have this setting; %s" . $remedy) }}
+{{- end }}
+{{- if $isEngine }}
+  {{- $_ := unset $variables "KVLEDGER_SSD_TIER_DIR" }}
+  {{- if and $own.diskClaim (not (hasKey $given "KVLEDGER_DISK_DIR")) }}
     {{- $_ := set $variables "KVLEDGER_DISK_DIR" (include "kvledger.claimPath" .) }}
-  {{- else if and $common (not (include "kvledger.volumeOf" (dict "own" $own "folder" $common) | fromJson)) }}
-    {{- /* This disk is meant for the owners. An engine would fill its container's own file system. */}}
-    {{- $_ := unset $variables "KVLEDGER_DISK_DIR" }}
-    {{- $_ := unset $variables "KVLEDGER_DISK_SIZE" }}
   {{- end }}
+{{- else if $given.KVLEDGER_DISK_DIR }}
+  {{- fail (printf "the owners' disk_dir is %v, but only engines have this setting; %s" $given.KVLEDGER_DISK_DIR $remedy) }}
 {{- end }}
 
 {{- /* Kubernetes evicts a pod whose emptyDir exceeds its limit, and the pod cannot see that limit. */}}
-{{- $folder := $given.KVLEDGER_DISK_DIR | default $variables.KVLEDGER_DISK_DIR | default "" }}
-{{- if not $isEngine }}{{ $folder = $given.KVLEDGER_SSD_TIER_DIR | default $variables.KVLEDGER_SSD_TIER_DIR | default $folder }}{{ end }}
+{{- $setting := $isEngine | ternary "KVLEDGER_DISK_DIR" "KVLEDGER_SSD_TIER_DIR" }}
+{{- $folder := get $given $setting | default (get $variables $setting) }}
 {{- $volume := include "kvledger.volumeOf" (dict "own" $own "folder" $folder) | fromJson }}
 {{- $limit := include "kvledger.number" (($volume.emptyDir).sizeLimit | default 0) | float64 }}
 {{- if $limit }}

@@ -1,5 +1,5 @@
 {{/* kvledger's own metrics port in an engine's pod. Empty unless `engines.env` chooses vLLM's Rust front end.
-     The engine finds the same port without a setting, which an earlier image would refuse. */}}
+     The engine finds the same port without a setting. */}}
 {{- define "kvledger.metricsPort" -}}
 {{- $own := .Values.engines }}
 {{- $address := "auto" }}

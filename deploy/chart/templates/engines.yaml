@@ -17,7 +17,7 @@
 {{- $port := int $own.port }}
 {{- $metricsPort := include "kvledger.metricsPort" . }}
 {{- $probe := list "kvledger" "probe" "engine" (printf "--port=%d" $port) }}
-{{- /* Only a chosen port is named, because an earlier image lacks this option. */}}
+{{- /* The probe finds the default port by itself. */}}
 {{- if and $metricsPort (ne $metricsPort (include "kvledger.portBeside" $port)) }}
   {{- $probe = append $probe (print "--metrics-port=" $metricsPort) }}
 {{- end }}
@@ -28,14 +28,6 @@
 {{- /* A commit stands for the weights of a model from the Hub, so only a model in a volume has a digest. */}}
 {{- if isAbs $model }}
   {{- $_ := set $part.defaults "digest_dir" (include "kvledger.lastingDigests" $own | default (include "kvledger.digestsPath" .)) }}
-{{- end }}
-{{- /* An image of 0.5.0 knows this setting, but reads no defaults. So an image that runs with the setting keeps it. */}}
-{{- with lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-engines" .Release.Name) }}
-  {{- $running := first .spec.template.spec.containers }}
-  {{- $hasSetting := has (dict "name" "KVLEDGER_START_WITHOUT_STORE" "value" "true") ($running.env | default list) }}
-  {{- if and $hasSetting (eq $running.image (include "kvledger.image" $part | fromYaml).image) }}
-    {{- $_ := set $part.settings "start_without_store" true }}
-  {{- end }}
 {{- end }}
 {{- with get (($own.resources).requests | default dict) "nvidia.com/gpu" | default $own.gpus }}
   {{- $_ := set $part "resources" (dict "limits" (dict "nvidia.com/gpu" .)) }}

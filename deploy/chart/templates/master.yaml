@@ -9,13 +9,7 @@
 {{- $args := list "mooncake_master" "--rpc_port=50051" "--metrics_port=9003" "--enable_metric_reporting=false" }}
 {{- /* With Mooncake's default, the store refuses puts before it starts to evict. */}}
 {{- $args = concat $args (list "--eviction_high_watermark_ratio=0.865" "--eviction_ratio=0.03") }}
-{{- /* A master of an earlier chart keeps its ratio. A changed flag would restart that master, and so empty the store. */}}
-{{- with lookup "apps/v1" "Deployment" .Release.Namespace (printf "%s-master" .Release.Name) }}
-  {{- with regexFind "--eviction_ratio=[0-9.]+" (toJson .spec.template.spec.containers) }}
-    {{- $args = append (initial $args) . }}
-  {{- end }}
-{{- end }}
-{{- $ownersHaveDisks := or (.Values.settings).ssd_tier_dir (.Values.owners.settings).ssd_tier_dir (.Values.settings).disk_dir (.Values.owners.settings).disk_dir }}
+{{- $ownersHaveDisks := or (.Values.settings).ssd_tier_dir (.Values.owners.settings).ssd_tier_dir }}
 {{- if $ownersHaveDisks }}{{ $args = append $args "--enable_offload=true" }}{{ end }}
 {{- if or $ownersHaveDisks (regexMatch `(?m)^--?enable[_-]offload(=true|=1)?$` (join "\n" $ownArgs)) }}
   {{- /* Without these flags, a hit from an owner's disk never returns to memory. */}}
