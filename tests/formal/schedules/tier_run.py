@@ -34,8 +34,8 @@ from tests.formal.schedules.tier_store import Client, ClientError
 from tests.formal.schedules.turns import Turns
 from tests.support.tiers import TieredRank, Tiers, damaged, key, kv, stored
 
-OF_TIERS = """health work_queue mooncake.reconnecting mooncake.selftest tiers.disk.locks worker.transfer.keeper.copies
-worker.transfer.keeper.errands worker.transfer.keeper.prefetcher worker.transfer.keeper.writes"""
+OF_TIERS = """runtime.health runtime.work_queue mooncake.reconnecting mooncake.selftest tiers.disk.locks
+worker.transfer.keeper.copies worker.transfer.keeper.errands worker.transfer.keeper.prefetcher worker.transfer.keeper.writes"""
 TRACED = [importlib.import_module(f"kvledger.{name}") for name in OF_TIERS.split()]
 """A thread may lose its turn at each of their lines. In the modules that `Run` traces, it does so only at locks and waits."""
 TIMES = {
