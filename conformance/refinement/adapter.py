@@ -21,9 +21,12 @@ from conformance.refinement.core import (
 )
 from conformance.refinement.world import KEYS, NEVER_S, NO_STORE, Bounds, Divergence, State
 from conformance.tla.value import rows
+from kvledger.observe.meter import Meter
 from kvledger.protocol import Abandoned, Copied, RankLedger, RankView, Report, Result, StepPlan
 from kvledger.scheduler import build
-from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.lookup import rechecks
+from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
+from kvledger.scheduler.upkeep import Store
 from kvledger.vllm_glue.engine import Engine
 
 
@@ -50,25 +53,35 @@ class LedgerAdapter(Adapter):
     def _build_kvledger(self) -> None:
         self.objects = world.Objects(self.ranks)
         self.pins = TourPins(build.pin_budget(self._settings, self._plan))
-        self.ledger = build.make_ledger(self._settings, self._plan, pins=self.pins)
+        self.ledger = build.make_ledger(self._settings, self._plan, self.pins)
+        store = Store(
+            tiers=(), read_space=lambda: None, tells_of_space=False, prefetch_blocks=0, limiting_bytes=0, size=""
+        )
         self.side = SchedulerSide(
-            settings=self._settings,
+            settings=SchedulerSetup(self._settings, Engine(), store),
             plan=self._plan,
             keys=KEYS,
             ledger=self.ledger,
             lookups=self.objects,  # type: ignore[arg-type]
             may_save=True,
-            engine=Engine(),
+            decoded_only=False,
             recorder=None,
             clock=lambda: self.now,
-            recheck_s=0.0,  # at each admission, as in the model
+            meter=Meter(),
         )
+        self.upkeep = self.side._upkeep  # noqa: SLF001 - no view has it
         self.side.blocks.bind(self.pool)
-        self.side.bind_tables(lambda request_id: [self.tables.get(request_id, [])])
+        self.side.blocks.tables = lambda request_id: [self.tables.get(request_id, [])]  # type: ignore[method-assign]
         self.rank = [TourRank(rank=k, stuck_after_s=NEVER_S, quarantine_s=NEVER_S) for k in range(self.ranks)]
         self.outputs: list[tuple[list[Report], list[Copied], list[Abandoned]]] = []
         """What the ranks say with each step in flight."""
         self.said: dict[tuple[int, int], Report] = {}
+
+    def do(self, action: str, before: State, after: State) -> None:
+        """The model rechecks at each admission, so a period of the rechecks passes before it."""
+        if action in ("AdmitCompute", "AdmitLoad", "SiblingLoads"):
+            self.now += rechecks.EVERY_S
+        super().do(action, before, after)
 
     def _launch(self, _plan: StepPlan) -> None:
         self.outputs.append(([], [], []))

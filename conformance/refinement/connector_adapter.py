@@ -9,6 +9,7 @@ import functools
 import pickle
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
@@ -28,7 +29,6 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, RankView, StepPlan
 from kvledger.protocol.views import SideView
 from kvledger.scheduler import build
-from kvledger.scheduler.side import SchedulerSide
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.watch import settle
 
@@ -139,9 +139,11 @@ class ConnectorAdapter(core.Adapter):
         parts = Parts(
             clock=lambda: self.now,
             connect_store=lambda *_, **__: gated.Client(self.objects, of_rank=False),
-            scheduler_side=self._scheduler_side,  # type: ignore[arg-type]
         )
-        connector = self._deployment.connector(KVConnectorRole.SCHEDULER, parts)
+        with mock.patch.object(build, "PinTable", self._make_pins):
+            connector = self._deployment.connector(KVConnectorRole.SCHEDULER, parts)
+        side = connector.scheduler_side
+        self.ledger, self.upkeep = side._ledger, side._upkeep  # noqa: SLF001 - no view has them
         manager = SimpleNamespace(block_pool=self.pool, get_blocks=self._table, log_stats=False)
         self.side = Hooks(connector, manager, defers_frees=self.bounds.defers_frees)
         self._aggregator = KVOutputAggregator.from_connector(connector, self.ranks)
@@ -155,14 +157,10 @@ class ConnectorAdapter(core.Adapter):
         self._given_up: dict[tuple[int, int], bytes] = {}
         """By rank and block: what the target of a staged load held when the load was given up."""
 
-    def _scheduler_side(self, **given: Any) -> SchedulerSide:
-        """The real side, with a pin budget that the model's bound on jobs can close."""
-        self.pins = core.TourPins(build.pin_budget(given["settings"], given["plan"]))
-        self.ledger = given["ledger"] = build.make_ledger(given["settings"], given["plan"], pins=self.pins)
-        side = SchedulerSide(**given)
-        # The upkeep asks for one more step after a request, which this model lacks.
-        side.use_tiers = lambda *_: None  # type: ignore[method-assign]
-        return side
+    def _make_pins(self, budget: int) -> core.TourPins:
+        """The engine's own budget, which the model's bound on jobs can close."""
+        self.pins = core.TourPins(budget)
+        return self.pins
 
     def _table(self, request_id: str) -> SimpleNamespace:
         return SimpleNamespace(blocks=([self.pool.blocks[b] for b in self.tables.get(request_id, [])],))

@@ -16,6 +16,7 @@ from conformance.refinement.world import BLOCK_SIZE, NO_STORE, Bounds, Divergenc
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Ledger, PinTable, RankView, Report, Result, StepPlan
 from kvledger.protocol.views import SideView
+from kvledger.scheduler.upkeep import Upkeep
 
 UNTOLD = frozenset({"SlideOut", "BecomeCalm"})
 """Actions for which vLLM calls no hook."""
@@ -54,6 +55,8 @@ class Adapter(abc.ABC):
     side: Side
     ledger: Ledger
     pins: TourPins
+    upkeep: Upkeep
+    """With sliding layers, it asks for one more step after a request, to pass on what the request has used. The model does not."""
 
     def __init__(self, state: State, bounds: Bounds) -> None:
         self.bounds = bounds
@@ -199,6 +202,8 @@ class Adapter(abc.ABC):
 
     def _send(self, output: world.StepOutput, before: State, after: State) -> None:
         step = self.side.build_step(output)
+        if self.upkeep.has_uses:
+            raise Divergence("the upkeep asks for a further step, although this step could pass its uses on")
         for job in step.jobs:
             self.jobs[job.job_id] = job
             sent = after["job"][before["nextJob"] - 1] if before["nextJob"] <= len(after["job"]) else {"items": ()}

@@ -253,6 +253,7 @@ def answers(adapter: Adapter, state: State) -> list[str]:
     wrong = []
     if adapter.side.has_pending_block_frees() != frees:
         wrong.append(f"has_pending_block_frees: {not frees}, model {frees}")
-    if adapter.side.has_open_jobs() != bool(live):
-        wrong.append(f"has_pending_push_work: {not live}, model {bool(live)}")
+    has_work = bool(live) or (adapter.bounds.slides and adapter.upkeep.has_uses)
+    if adapter.side.has_open_jobs() != has_work:
+        wrong.append(f"has_pending_push_work: {not has_work}, model {has_work}")
     return wrong

@@ -153,15 +153,3 @@ def test_ordinary_turns_lose_no_block(engines, depth, unit):
         engine.serve("next turn", [*requests[1].all_token_ids, 5, 6])
         engine.assert_outputs()
         assert faults(engine) == {}
-
-
-def test_hooks_that_tell_of_no_output_save_and_load_as_in_earlier_releases(engines):
-    for end, hit in ((21, 0), (41, 20), (54, 40)):
-        with (
-            mock.patch("kvledger.scheduler.side.SchedulerSide.step_ended"),
-            mock.patch("kvledger.scheduler.side.SchedulerSide.loads_ended"),
-        ):
-            engine = engines(max_model_len=60)
-            engine.connector.scheduler_side.hears_of_outputs = False
-            assert engine.serve("a", DOCUMENT[:end]) == hit
-            engine.assert_right()

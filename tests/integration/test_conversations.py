@@ -89,7 +89,7 @@ class Fleet:
         hit = engine.serve_with(name, prompt, options=options) if options else engine.serve(name, prompt, answer)
         self.tokens = list(engine.requests[name].all_token_ids)
         engine.await_files()
-        assert engine.connector.scheduler_side.superseder.wait_idle(HANG_S)
+        assert engine.connector.scheduler_side._upkeep.superseder.wait_idle(HANG_S)
         return hit
 
     def chat(self, turns, **how):

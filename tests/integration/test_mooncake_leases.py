@@ -117,7 +117,7 @@ def test_a_recheck_leases_all_that_it_finds_in_one_call(make_world):
     world, ledger = make_world(), make_ledger()
     ledger._selection.known.add(HASHES)
     stored = world.put(HASHES[1:])
-    rechecks = Rechecks(world.service, ledger, real_time, partial(world.service.result, wait_s=HANG_S))
+    rechecks = Rechecks(world.service, ledger, real_time, partial(world.service.result, wait_s=HANG_S), make_plan())
     rechecks.ask(HASHES, len(HASHES))
     assert rechecks.gone("")
     assert (world.leased(), world.service.counters.calls) == (stored, 1)

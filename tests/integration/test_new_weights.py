@@ -549,7 +549,7 @@ def test_sleeping_ranks_are_not_read_even_if_vllm_schedules_a_request(make, capl
     executor.wake_up() if through_the_executor else replica.call("wake_up")
     replica.call("swap_two_rows")
     assert replica.serve_afresh() == 0
-    assert not replica.engine.connector.scheduler_side.epochs.alone
+    assert not replica.engine.connector.scheduler_side._weights.epochs.alone
 
 
 @pytest.mark.parametrize(

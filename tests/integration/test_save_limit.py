@@ -8,11 +8,12 @@ from unittest import mock
 
 import pytest
 
-from bench.engine import BenchEngine, kv_memory
+from bench.engine import BenchEngine, TimedConnector, kv_memory
 from bench.harness import KVLEDGER
 from bench.prompts import prompt_of
 from kvledger.local_store.attachment import resize_local_store
 from kvledger.observe import metrics
+from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import Shape
 from tests.support.processes import wait_until
@@ -69,6 +70,17 @@ def test_a_prompt_that_is_larger_than_the_store_hits_about_as_much_as_fits(start
     serve(engine, prompt_of(2, older_tokens))
     hits = [serve(engine, DOCUMENT) for _ in range(3)]
     assert min(hits[1:]) >= 0.83 * STORE_TOKENS
+
+
+def test_an_empty_subclass_of_the_scheduler_side_hits_as_its_base_class_does(start, monkeypatch):
+    class Empty(SchedulerSide):
+        pass
+
+    monkeypatch.setattr(TimedConnector, "parts", replace(TimedConnector.parts, scheduler_side=Empty))
+    engine = start()
+    assert type(engine.connector.scheduler_side) is Empty
+    serve(engine, DOCUMENT)
+    assert serve(engine, DOCUMENT) >= 0.83 * STORE_TOKENS
 
 
 @pytest.mark.parametrize(("heads", "objects"), [(2, 2), (1, 1)], ids=["shards", "copies"])

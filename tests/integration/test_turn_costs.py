@@ -57,7 +57,7 @@ def serve(engine, prompt, options=None):
     engine.serve_with(f"r{len(engine.requests)}", prompt, options=options)
     side = engine.connector.scheduler_side
     wait_until(lambda: side.snapshot()["lookups"]["asked"] == side.snapshot()["lookups"]["answered"])
-    assert side.superseder is None or side.superseder.wait_idle(HANG_S)
+    assert side._upkeep.superseder is None or side._upkeep.superseder.wait_idle(HANG_S)
     engine.await_files()
 
 

@@ -20,9 +20,8 @@ from kvledger.observe.store_watch import TierUsage, has_metrics, space_of
 from kvledger.observe.trace import TraceRecorder
 from kvledger.protocol import Ledger, PinTable
 from kvledger.runtime.health import Health
-from kvledger.scheduler._legacy import build_subclass
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
 from kvledger.scheduler.upkeep import Store
 from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
 from kvledger.tiers.kinds import tiers_of
@@ -125,14 +124,11 @@ def make_scheduler_side(
         limiting_bytes=size.memory_bytes if limits_saves else 0,
         size=size.text,
     )
-    build = SchedulerSide if side_class is SchedulerSide else partial(build_subclass, side_class, vllm_config)
-    return build(
-        engine=engine,
-        store=store,
-        settings=settings,
+    return side_class(
+        settings=SchedulerSetup(settings, engine, store),
         plan=plan,
         keys=keys,
-        ledger=make_ledger(settings, plan, pins=PinTable(budget)),
+        ledger=make_ledger(settings, plan, PinTable(budget)),
         lookups=lookups,
         may_save=may_save,
         decoded_only=decoded_only,
@@ -195,11 +191,11 @@ def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> in
     return max(1, min(share, plan.num_blocks - 1 - longest))
 
 
-def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = None) -> Ledger:
-    """The scheduler side's ledger, with the pin table that the settings ask for unless there is one."""
+def make_ledger(settings: Settings, plan: GroupPlan, pins: PinTable) -> Ledger:
+    """The scheduler side's ledger."""
     return Ledger(
         num_ranks=plan.num_ranks,
-        pins=PinTable(pin_budget(settings, plan)) if pins is None else pins,
+        pins=pins,
         max_store_attempts=settings.max_store_attempts,
         stall_timeout_s=settings.stall_timeout_s,
         retry_backoff_s=settings.retry_backoff_s,
@@ -208,7 +204,7 @@ def make_ledger(settings: Settings, plan: GroupPlan, *, pins: PinTable | None = 
     )
 
 
-def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None) -> TraceRecorder | None:
+def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceRecorder | None:
     """The writer of the event trace, if `trace_dir` is set."""
     if settings.trace_dir is None:
         return None
@@ -217,7 +213,7 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int | None = None
         ranks=plan.num_ranks,
         blocks=plan.num_blocks,
         block_size=plan.order.tokens,
-        max_pinned=pin_budget(settings, plan) if budget is None else budget,
+        max_pinned=budget,
         max_attempts=settings.max_store_attempts,
     )
 

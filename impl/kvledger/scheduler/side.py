@@ -43,7 +43,6 @@ from kvledger.protocol import (
 )
 from kvledger.protocol.views import SideView
 from kvledger.runtime.clock import real_time
-from kvledger.scheduler._legacy import ENGINE_OF_SUBCLASS, OldSchedulerCalls
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
@@ -51,7 +50,6 @@ from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.epochs import Epoch
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.lookup.rechecks import EVERY_S
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.part import Part
@@ -80,6 +78,14 @@ SIBLING_LOADS = (
 )
 
 
+class SchedulerSetup(NamedTuple):
+    """The settings, and what the start has found out about vLLM and the store."""
+
+    given: Settings
+    engine: Engine
+    store: Store
+
+
 class _Work(NamedTuple):
     """The fields of a `StepPlan` that `_find_work` fills. They are empty in a quiet step."""
 
@@ -93,46 +99,39 @@ class _Work(NamedTuple):
 _NO_WORK = _Work()
 
 
-class SchedulerSide(OldSchedulerCalls):
+class SchedulerSide:
     """Receives vLLM's scheduler hooks, and passes each on to the ledger and to the parts that make the decisions.
 
     `Hits` decides what to load, `Saves` what to save, `ConfirmedBlocks` which KV can be trusted, and `Weights` when the
-    keys change. The constructor builds all parts. Only vLLM's KV cache comes later, through the `engine`. Only the
+    keys change. The constructor builds all parts. Only vLLM's KV cache comes later, through the `Engine`. Only the
     scheduler's thread may call the methods.
+
+    A subclass may name each argument of the constructor (docs/api.md), so anything new goes into `SchedulerSetup`.
     """
 
     def __init__(
         self,
         *,
-        settings: Settings,
+        settings: SchedulerSetup,
         plan: GroupPlan,
         keys: KeySpace,
         ledger: Ledger,
         lookups: LookupService | None,
         may_save: bool,
-        decoded_only: bool = False,
+        decoded_only: bool,
         recorder: TraceRecorder | None,
         clock: Callable[[], float],
-        meter: Meter | None = None,
-        recheck_s: float = EVERY_S,
-        engine: Engine | None = None,
-        store: Store | None = None,
-        from_old_store: Callable[[Sequence[bytes]], Sequence[bytes] | None] | None = None,
-        steps_in_flight: int = 1,  # noqa: ARG002 - programs for 0.1 give it
+        meter: Meter,
     ) -> None:
-        engine = engine or ENGINE_OF_SUBCLASS.get(None)
-        self.hears_of_outputs = engine is not None
-        """False for a program without the connector, which calls neither `step_ended` nor `loads_ended`."""
-        self._engine = engine = engine or Engine()
-        self._from_old_store = from_old_store
-        """Only programs for 0.1 give this. It names the loaded blocks that shall be stored again."""
-        self._settings = settings
+        engine, store = settings.engine, settings.store
+        self._engine = engine
+        self._settings = settings.given
         self._plan = plan
         self.keys = keys
         self._agreement = keys.agreement
         self._ledger = ledger
         self._lookups = lookups
-        self.tiers = store.tiers if store else ()
+        self.tiers = store.tiers
         self._clock = clock
         self._stopped_kinds = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or a failed `CopyCheck`."""
@@ -144,8 +143,8 @@ class SchedulerSide(OldSchedulerCalls):
         self._quiet_tokens: int | None = None
         """A step with so many tokens is quiet. None if the next step may have work."""
 
-        self.meter = meter or Meter(clock)
-        context = Context(settings, plan, keys, ledger, engine, clock, self.meter, recorder)
+        self.meter = meter
+        context = Context(self._settings, plan, keys, ledger, engine, clock, meter, recorder)
         self.blocks = context.blocks
         self.confirmed = context.confirmed
         self.observer = context.observer
@@ -155,14 +154,13 @@ class SchedulerSide(OldSchedulerCalls):
         self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)
         self._copy_check = CopyCheck(plan, keys.group_of)
-        asked = None if lookups is None else RequestLookups(context, lookups, recheck_s)
-        self._hits = Hits(context, asked, self._forget, store.prefetch_blocks if store else 0)
+        asked = None if lookups is None else RequestLookups(context, lookups)
+        self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
         self._upkeep = Upkeep(context, store, lookups, self._most_saved, saves_prompts=may_save and not decoded_only)
         self._write_back: WriteBack | None = None
         if context.writes_back:
             self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
-        store = store or Store()
         self.store_size_text = store.size
         # Write-back saves a prompt's end first, and vLLM's cache still has the beginning.
         self.save_limit = SaveLimit(context, 0 if context.writes_back else store.limiting_bytes, store.read_space)
@@ -194,7 +192,7 @@ class SchedulerSide(OldSchedulerCalls):
         events = Events(
             pool=self.confirmed if plan.groups else None,
             computed_nan=self._saves.computed_nan,
-            step_ended=lambda output: self.step_ended(output),  # noqa: PLW0108 - a subclass may wrap it later
+            step_ended=self.step_ended,
             before_reset=self._before_reset,
             after_reset=self._after_reset,
             before_rank_call=self._before_rank_call,
@@ -332,7 +330,6 @@ class SchedulerSide(OldSchedulerCalls):
         is_quiet = tokens == self._quiet_tokens and not (output.preempted_req_ids or output.has_sync_kv_loads)
         loads, stores, early_loads, samples, prefetches = _NO_WORK if is_quiet else self._find_work(output)
         verdicts = self.confirmed.begin_step(output, stores)
-        stores = stores if self.hears_of_outputs else self._trust_step(output, stores)
         cancelled = (*self._cancelled, *verdicts.refused)
         self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
@@ -347,7 +344,7 @@ class SchedulerSide(OldSchedulerCalls):
             forward=forward,
             samples=samples,
             uses=self._upkeep.take_uses(),
-            holds_stores=self.hears_of_outputs,
+            holds_stores=True,
             confirmed=tuple(verdicts.confirmed),
             prefetches=prefetches,
             step=self.confirmed.marks.last_step if self.early_loads.are_possible else 0,
@@ -409,13 +406,6 @@ class SchedulerSide(OldSchedulerCalls):
             self.observer.faults.record("another connector loads", SIBLING_LOADS)
         self._ledger.sibling_loads()
 
-    def _trust_step(self, output: "SchedulerOutput", stores: Sequence[Job]) -> list[Job]:
-        """Count the step as computed at once, because nobody will call `step_ended`. Returns the saves that may start."""
-        self.confirmed.end_step(output)
-        refused = self.confirmed.marks.take_verdicts().refused
-        self._drop([job for job in stores if job.job_id in refused])
-        return [job for job in stores if job.job_id not in refused]
-
     def _choose_samples(self, output: "SchedulerOutput") -> tuple[tuple[int, int], ...]:
         chosen: list[tuple[int, int]] = []
         for request_id, scheduled in output.num_scheduled_tokens.items():
@@ -462,8 +452,8 @@ class SchedulerSide(OldSchedulerCalls):
 
     # -- apply a step's output and the ranks' reports ----------------------
 
-    def step_ended(self, output: "SchedulerOutput | None" = None) -> None:
-        """The output of this schedule has arrived; by default, that of the oldest schedule. Call this before `apply_reports`."""
+    def step_ended(self, output: "SchedulerOutput | None") -> None:
+        """The output of this schedule has arrived; None stands for the oldest schedule. Call this before `apply_reports`."""
         self.confirmed.end_step(output)
         if output is not None and output.scheduled_new_reqs:
             self._weights.step_ended(output)
@@ -535,9 +525,6 @@ class SchedulerSide(OldSchedulerCalls):
             self._loaded(failed)
 
     def _loaded(self, settled: Settled) -> None:
-        if not self.hears_of_outputs and settled.current:
-            bad_blocks = [settled.job.block_ids[position] for position in settled.bad]
-            self.confirmed.loads_ended([settled.request_id], (), bad_blocks)
         load = self._hits.loaded(settled)
         if load is not None and (state := self._requests.get(load.request)):
             self._upkeep.loaded(state, settled)
@@ -552,8 +539,6 @@ class SchedulerSide(OldSchedulerCalls):
     def _settle(self, settled: Settled) -> None:
         if settled.job.kind is Kind.LOAD:
             self._loaded(settled)
-            if self._from_old_store is not None and (old := self._from_old_store(settled.job.hashes)):
-                self._forget(old, self._clock(), ())
             return
         if settled.result is not Result.DROPPED:
             self.heard_problems.last_save = settled.result

@@ -38,29 +38,26 @@ if TYPE_CHECKING:
 class Store(NamedTuple):
     """What the scheduler side knows of the store and its tiers. `read_space` asks the master how full its memory is."""
 
-    tiers: Sequence[WatchedTier] = ()
-    read_space: Callable[[], Space | None] = lambda: None
-    tells_of_space: bool = False
+    tiers: Sequence[WatchedTier]
+    read_space: Callable[[], Space | None]
+    tells_of_space: bool
     """Whether the answer of `read_space` shows when the store begins to lose objects."""
-    prefetch_blocks: int = 0
-    limiting_bytes: float = 0
+    prefetch_blocks: int
+    limiting_bytes: float
     """For `SaveLimit`: the size of the memory at the engine's start, or 0 if no save shall be limited."""
-    size: str = ""
+    size: str
     """For the start line: how many tokens the store holds."""
 
 
 class Upkeep:
-    """Passes each event of a request's life on to the housekeeping tasks, so that `SchedulerSide` need not know them.
-
-    Without a `store`, it ages no objects and writes no request log.
-    """
+    """Passes each event of a request's life on to the housekeeping tasks, so that `SchedulerSide` need not know them."""
 
     has_work = False  # `take_uses` runs in quiet steps, too
 
     def __init__(
         self,
         context: Context,
-        store: Store | None,
+        store: Store,
         lookups: LookupService | None,
         most_saved: Callable[["Request"], int],
         *,
@@ -69,8 +66,6 @@ class Upkeep:
         settings, plan = context.settings, context.plan
         self._context = context
         self._most_saved = most_saved
-        self._saves_prompts = saves_prompts  # the prefill engine sees each turn of a decode engine
-        self._follows_states = plan.slides and (saves_prompts or lookups is not None)
         self._in_retention = context.faults.contained("retention")
         self._in_uses = context.faults.contained("noting a use")
         self._in_accounts = context.faults.contained("the account of a request")
@@ -80,40 +75,30 @@ class Upkeep:
         self._accounts = Accounts(context)
         self.retention = Retention(context, self._turns, self._client)
         self.superseder: Superseder | None = None
+        if plan.slides and (saves_prompts or lookups is not None):
+            writable = [watched.tier for watched in store.tiers if watched.tier.is_writable]
+            self.superseder = Superseder(plan, context.keys, writable, context.meter, context.faults)
+            if store.tells_of_space and self._client is not None:
+                self.superseder.use_memory(self._client, store.read_space)
         self._uses: Uses | None = None
+        if plan.groups and (store.tiers or self.superseder):
+            superseder = (
+                self.superseder if saves_prompts else None
+            )  # the prefill engine sees each turn of a decode engine
+            self._uses = Uses(context.ledger, context.keys.form, superseder, has_keepers=bool(store.tiers))
         self._record: RequestRecord | None = None
-        if store is not None:
-            self.use_tiers(store.tiers)
-            if store.tells_of_space:
-                self.use_memory(store.read_space)
-            if settings.record_dir is not None and plan.groups:
-                self.start_record(folder_path(settings.record_dir), store)
+        if settings.record_dir is not None and plan.groups:
+            self._record = self._start_record(folder_path(settings.record_dir), store)
 
-    def use_tiers(self, tiers: Sequence[WatchedTier]) -> None:
-        context = self._context
-        if self._follows_states:
-            writable = [watched.tier for watched in tiers if watched.tier.is_writable]
-            self.superseder = Superseder(context.plan, context.keys, writable, context.meter, context.faults)
-        if context.plan.groups and (tiers or self.superseder):
-            superseder = self.superseder if self._saves_prompts else None
-            self._uses = Uses(context.ledger, context.keys.form, superseder, has_keepers=bool(tiers))
-
-    def use_memory(self, read_space: Callable[[], Space | None]) -> None:
-        """Have superseded states removed from the store's memory before that memory is full."""
-        if self.superseder is not None and self._client is not None:
-            self.superseder.use_memory(self._client, read_space)
-
-    def start_record(self, directory: Path, store: Store) -> None:
+    def _start_record(self, directory: Path, store: Store) -> RequestRecord:
         """Start the request log, which `kvledger explain` and `kvledger plan` read."""
-        if self._record is not None:
-            return
         context = self._context
         disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
         facts = EngineFacts(context, self._client, store.read_space, disks)
         self._accounts.are_for_all = True
         key = RecordKey(context.settings, context.keys, self._client, store.tiers, directory)
         prefills = Prefills(context.plan, context.adapters, self._most_saved)
-        self._record = RequestRecord(directory, context, self._turns, facts, prefills, key.current)
+        return RequestRecord(directory, context, self._turns, facts, prefills, key.current)
 
     def arrived(self, state: RequestState) -> Sequence[bytes]:
         """Returns the blocks that the request wants to keep, and that the store may have lost."""

@@ -59,7 +59,7 @@ class Audit:
             self._epochs.setdefault(job.epoch, weights.model)
             self._count_write_back(job)
         for new in output.scheduled_new_reqs:
-            if not (salt := side.adapters.salt(new.lora_request)):
+            if not (salt := side._weights.adapters.salt(new.lora_request)):
                 continue
             if new.lora_request.lora_int_id == TENSOR_ADAPTER:
                 self._salts.setdefault(salt, weights.adapters[TENSOR_ADAPTER])

@@ -13,8 +13,9 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
 from kvledger.keys import KeySpace
+from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK
-from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
 from kvledger.scheduler.upkeep import Store
 from kvledger.settings.loading import load_settings
 from kvledger.vllm_glue.engine import Engine
@@ -27,6 +28,7 @@ WINDOW = plans.sliding(window=5)
 LAST_WINDOW = replace(WINDOW, only_last_window=True)
 STATE = replace(plans.sliding(window=1), recurrent=True)
 SECOND_STATE = replace(STATE, index=2)
+NO_STORE = Store(tiers=(), read_space=lambda: None, tells_of_space=False, prefetch_blocks=0, limiting_bytes=0, size="")
 
 
 def hash_at(end):
@@ -48,7 +50,7 @@ class Core:
         engine=None,
         **facts,
     ):
-        engine = engine or Engine()
+        engine, clock = engine or Engine(), FakeClock()
         plan = plans.make_plan(FULL, *groups, hash_block_size=facts.get("tail_unit"))
         self.plan = replace(plan, num_blocks=POOL_BLOCKS, **facts)
         self.pool = BlockPool(
@@ -57,7 +59,7 @@ class Core:
         self.tables = {}
         self.in_flight = []
         self.side = SchedulerSide(
-            settings=load_settings({"save_decode_cache": decoded}, {}),
+            settings=SchedulerSetup(load_settings({"save_decode_cache": decoded}, {}), engine, NO_STORE),
             plan=self.plan,
             keys=KeySpace(namespace="n", group=None),
             ledger=ledgers.make_ledger(max_pinned_blocks=most_pins),
@@ -65,9 +67,8 @@ class Core:
             may_save=may_save,
             decoded_only=decoded_only,
             recorder=recorder,
-            clock=FakeClock(),
-            engine=engine,
-            store=Store(),
+            clock=clock,
+            meter=Meter(clock),
         )
         self.side.blocks.bind(self.pool)
         self.side.blocks.tables = self.tables.__getitem__

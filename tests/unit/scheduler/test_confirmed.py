@@ -55,18 +55,6 @@ def test_a_save_starts_only_after_the_output_of_its_own_step(core):
     assert verdicts == [(), (job.job_id,), ()]
 
 
-@pytest.mark.parametrize("is_taken_back", [False, True])
-def test_a_program_that_tells_of_no_output_saves_at_once_but_no_step_that_was_taken_back(core, is_taken_back):
-    core.side.hears_of_outputs = False
-    block = promise(core, writer := core.add())
-    if is_taken_back:
-        core.preempt(writer)
-    core.schedule(writer, 0 if is_taken_back else 6)
-    assert bool(core.schedule(hit(core, block), BLOCK)) != is_taken_back
-    assert not core.last_plan.holds_stores
-    assert not core.side.confirmed.marks.owes_verdicts
-
-
 @pytest.mark.parametrize("fate", ["computed", "in flight", "shortened", "taken back", "failed"])
 def test_a_hit_block_counts_only_if_its_step_has_run(core, fate):
     block = promise(core, writer := core.add())
@@ -208,7 +196,7 @@ def test_a_session_goes_on_unconfirmed_if_its_kv_may_not_fit_its_tokens(group, f
 
 def new_weights(core):
     core.side._follow_weights(admitting=True)
-    core.side.epochs.weights_written()
+    core.side._weights.epochs.weights_written()
     core.side._follow_weights(admitting=True)
 
 

@@ -22,7 +22,7 @@ from kvledger.scheduler.context import Context
 from kvledger.scheduler.lookup.hit_state import HitState, PendingLookup
 from kvledger.scheduler.lookup.questions import Lookup, WholeLookup
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.lookup.rechecks import EVERY_S, Rechecks
+from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.compat import skips_hits
@@ -42,7 +42,7 @@ class RequestLookups:
     In one step, the scheduler's thread waits only for a limited time for all lookups together: the step's *allowance*.
     """
 
-    def __init__(self, context: Context, lookups: LookupService, recheck_s: float = EVERY_S) -> None:
+    def __init__(self, context: Context, lookups: LookupService) -> None:
         settings = context.settings
         self._plan = context.plan
         self._names = context.names
@@ -58,7 +58,7 @@ class RequestLookups:
         self._wait_allowance_s = self._step_wait_s
         self._is_patient = is_sync or settings.lookup_wait_s >= PATIENT_S
         wait = self._wait if self._is_patient else lambda _recheck: None
-        self.rechecks = Rechecks(lookups, self._ledger, self._real_clock, wait, recheck_s, self._plan)
+        self.rechecks = Rechecks(lookups, self._ledger, self._real_clock, wait, self._plan)
         self._arrived: dict[HitState, None] = {}  # requests whose lookup has not started, in order
         self._asking: set[HitState] = set()
         self._step = 0

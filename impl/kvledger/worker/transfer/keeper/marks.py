@@ -14,7 +14,7 @@ from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
 AGED_SHARE, AGED_SHARE_IF_FAR = 1 / 64, 1 / 16
 """Of the tier's limit. So much of the room may go to objects that are older than their marks say."""
 AGED_S = 600.0
-"""Engines of 0.4.0 do not count their writes."""
+"""A mark also ages with time, because a tier need not tell how many bytes were written."""
 FEW = 32
 """So few marks cost hardly more than the question for their age."""
 MOST_REMEMBERED = 1 << 17
