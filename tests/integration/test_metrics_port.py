@@ -4,6 +4,7 @@ import contextlib
 import logging
 import re
 import socket
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger_conformance.engine.compat import Shape, make_config
 from tests.integration.test_metrics import FrontEnd
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT
 from tests.support.processes import wait_until
 
@@ -80,6 +82,17 @@ def test_the_port_has_every_sample_of_the_python_front_end(engines, address, cap
 
     wait_until(lambda: served() == pytest.approx(expected))
     wait_until(lambda: "KV Transfer metrics: hit_tokens=16" in caplog.text)
+
+
+def test_prometheus_gets_the_usual_names_in_the_format_that_it_prefers(address):
+    request = urllib.request.Request(
+        f"http://{address}/metrics", headers={"Accept": "application/openmetrics-text;version=1.0.0"}
+    )
+    with exporting(address) as exporter:
+        exporter.add(MUTED)
+        wait_until(lambda: muted_engines(address))
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=HANG_S) as answer:
+            assert f"\n{metrics.MUTED.full_name}{{" in answer.read().decode()
 
 
 def test_the_figures_of_a_child_of_multi_connector_arrive(address):

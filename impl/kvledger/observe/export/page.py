@@ -9,16 +9,14 @@ import logging
 import os
 import socket
 import socketserver
-import struct
 import sys
 import threading
 from functools import partial
-from http import HTTPStatus
-from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, MetricsHandler
 
+from kvledger.local_store.daemon_socket import peer
 from kvledger.mooncake.master_http import join_address
 from kvledger.observe.stats import LedgerPromMetrics
 
@@ -28,14 +26,11 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 5.0
-_CREDENTIALS = struct.Struct("iII")
 
 
 def is_same_user(connection: socket.socket) -> bool:
     """An abstract Unix socket has no permissions, so both ends check their peer."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, user, _ = _CREDENTIALS.unpack(credentials)
-    return bool(user == os.geteuid())
+    return peer(connection)[1] == os.geteuid()
 
 
 class _Server(socketserver.ThreadingTCPServer):
@@ -51,26 +46,10 @@ class _Server(socketserver.ThreadingTCPServer):
         logger.debug("kvledger: a connection to the metrics port has failed: %r", sys.exception())
 
 
-class _Scrape(BaseHTTPRequestHandler):
+class _Scrape(MetricsHandler):
+    """`start_http_server` would give a silent client a thread for ever, and print a traceback for each broken connection."""
+
     timeout = TIMEOUT_S
-
-    def __init__(self, registry: CollectorRegistry, *args: Any) -> None:
-        self._registry = registry
-        super().__init__(*args)
-
-    def do_GET(self) -> None:
-        if self.path.partition("?")[0] != "/metrics":
-            self.send_error(HTTPStatus.NOT_FOUND, "This port has only /metrics")
-            return
-        body = generate_latest(self._registry)
-        self.send_response(HTTPStatus.OK)
-        self.send_header("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_: Any) -> None:
-        """A line for each scrape would flood the engine's log."""
 
 
 class MetricsPage:
@@ -99,7 +78,7 @@ class MetricsPage:
 
     def _listen(self, host: str, port: int) -> _Server:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        handler = partial(_Scrape, self._registry)
+        handler = _Scrape.factory(self._registry)
         try:
             return _Server(family, (host, port), handler)
         except OSError as error:
