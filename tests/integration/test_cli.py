@@ -217,7 +217,7 @@ def test_a_namespace_is_shown_whole_and_as_json(kvledger, filled, make_rank):
 
 
 def test_keys_asks_engines_for_the_model_of_a_namespace(kvledger, filled, monkeypatch):
-    page = 'vllm:kvledger_info{{engine="0",model_name="{}",namespace="{}",version="1"}} 1.0\n'
+    page = 'vllm:kvledger_info{{engine="0",model_name="{}",key_prefix="{}",version="1"}} 1.0\n'
     pages = {"a": page.format("[b]llama", "ns"), "b": page.format("qwen", "other")}
     monkeypatch.setattr(gauges, "_page", pages.get)
     shown = kvledger("keys", "--engine=a", "--engine=b", "--master-http", filled["http"], config=filled["config"])

@@ -97,7 +97,6 @@ class Look:
         return bool(superseded or self.value(metrics.SAVED_BYTES, "state"))
 
     def states(self) -> list[state.Problem]:
-        """Empty for an engine of 0.8.0 or earlier, which tells no state."""
         start = metrics.STATE.series("")
         present = [
             name.removeprefix(start).split(":", 1) for name, on in self.now.items() if on and name.startswith(start)
@@ -176,7 +175,7 @@ def _has_other_connector(values: dict[str, float]) -> bool:
     """Whether vLLM's cached tokens include KV from another connector, which a prefill engine may just have computed."""
     if values.get(metrics.OTHER_CONNECTOR_TOKENS.series("")):
         return True
-    # An engine that serves without its store, or with an earlier release, lacks that counter.
+    # An engine that serves without its store lacks that counter.
     has_loaded = values.get(metrics.LOOKUP_TOKENS.series("hit"))
     return bool(values.get(FROM_CONNECTORS) and not has_loaded)
 
@@ -243,10 +242,10 @@ def _labels(metric: Metric, values: dict[str, str]) -> list[str]:
 def models(url: str) -> set[tuple[str, str]]:
     """Namespace and model name of each engine of the server. Raises KvledgerError if there is no server.
 
-    The namespace comes from the key prefix, because a secret hides its name in the store. Earlier releases tell no key prefix.
+    The namespace comes from the key prefix, because a secret hides its name in the store.
     """
     return {
-        (sample.labels.get("key_prefix") or sample.labels["namespace"], sample.labels.get("model_name", ""))
+        (sample.labels.get("key_prefix", ""), sample.labels.get("model_name", ""))
         for sample in _samples(url)
         if sample.name == metrics.INFO.full_name and sample.value
     }

@@ -156,7 +156,7 @@ def test_it_says_with_whom_an_engine_shares(monkeypatch: pytest.MonkeyPatch, alo
 vllm:kvledger_info{{engine="0",key_prefix="earlier"}} 0
 vllm:kvledger_info{{engine="0",key_prefix="kvl2@[bold]@7f"}} 1
 vllm:kvledger_alone{{engine="0"}} {alone}
-vllm:kvledger_info{{engine="of 0.2",namespace="7f"}} 1
+vllm:kvledger_alone{{engine="1"}} 0
 """
     monkeypatch.setattr(gauges, "_page", lambda _: page)
     found = gauges.scrape("")

@@ -82,8 +82,6 @@ class OtherRouting:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     requests: int
-    sampled_requests: int
-    """Always all requests. Programs that were written for 0.6.0 may read this field."""
     seconds: float
     counted_seconds: float
     """Without the warm-up and the idle gaps."""
@@ -116,7 +114,6 @@ def make_report(scenario: Scenario, sizes: Sequence[int], progress: Progress) ->
     model = scenario.question.model
     return Report(
         requests=scenario.traffic.count,
-        sampled_requests=scenario.traffic.count,
         seconds=scenario.seconds,
         counted_seconds=scenario.period.seconds,
         idle_gaps=scenario.period.gaps,

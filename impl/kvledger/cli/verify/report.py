@@ -72,7 +72,7 @@ class Report:
             "tiers": self.tiers,
             "noise": noise(self.trials) if self.trials else None,
             "tolerance": tolerance(self.trials) if self.trials else None,
-            "prompts": list(map(_as_json, self.results(), self.trials)),
+            "prompts": [dataclasses.asdict(one) | {"verdict": one.verdict.value} for one in self.results()],
             "faults": self.faults,
             "warnings": self.warnings,
             "log": self.log and str(self.log),
@@ -102,12 +102,6 @@ class Report:
             console.print(f"The engine's log is {self.log}")
         verdict, reason = self.verdict()
         console.print(f"{verdict.value.upper()}: {reason}", style=_COLOURS[verdict])
-
-
-def _as_json(result: Result, trial: Trial) -> dict[str, Any]:
-    # Programs for 0.4.0 need a number in this field, also for a conversation, whose earlier turns are hits.
-    of_0_4_0 = {"computed_s": trial.computed.first_token_s}
-    return dataclasses.asdict(result) | {"verdict": result.verdict.value} | of_0_4_0
 
 
 def _table(results: list[Result], *, has_disk: bool) -> Table:

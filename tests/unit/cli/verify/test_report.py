@@ -217,3 +217,8 @@ def test_the_text_has_both_times_and_ends_with_the_verdict(capsys):
 )
 def test_the_cause_of_a_failed_start_is_found_in_the_log(log, cause):
     assert cause_in(log) == cause
+
+
+def test_the_json_has_no_time_without_a_hit_for_a_prompt_that_always_hits():
+    report = Report(trials=[trial(), trial(computed=answer(own=32))])
+    assert [one["computed_s"] is None for one in report.as_json()["prompts"]] == [False, True]
