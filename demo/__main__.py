@@ -21,7 +21,7 @@ example:
 """
 TIMELINE = "demo-timeline.html"
 # Options that have the same name in the plan.
-SAME_NAME = ("dtype", "connector", "load_sync", "transfer_mode", "compression", "cold_only", "kill_master")
+SAME_NAME = ("dtype", "connector", "transfer_mode", "compression", "cold_only", "kill_master")
 
 
 def parse() -> argparse.Namespace:

@@ -157,9 +157,8 @@ def rows(values: dict[str, Any]) -> list[tuple[str, str]]:
 def command(plan: Plan, values: dict[str, Any]) -> str:
     """What to call for the same again."""
     mode = f" --transfer-mode {plan.transfer_mode}" if plan.transfer_mode else ""
-    sync = " --load-sync" if plan.load_sync else ""
     most = "" if values["most"] == NO_LIMIT else f" --requests {values['most']}"
-    return f"./dev chaos --minutes {values['seconds'] / 60:g}{most} --seed {values['seed']}{mode}{sync}"
+    return f"./dev chaos --minutes {values['seconds'] / 60:g}{most} --seed {values['seed']}{mode}"
 
 
 def page(plan: Plan, values: dict[str, Any]) -> str:
@@ -215,7 +214,6 @@ def main(options: argparse.Namespace, folder: Path) -> bool:
         connector="harness.faulty_connector:ChaoticConnector",
         store_delay_ms=10,
         fault_seed=seed,
-        load_sync=options.load_sync,
         transfer_mode=options.transfer_mode,
         extra=SETTINGS,
     )

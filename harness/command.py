@@ -37,7 +37,6 @@ def add_engine_options(parser: argparse.ArgumentParser, ranks: int) -> None:
     add = parser.add_argument
     add("--tp", type=int, default=ranks, metavar="N", help=f"tensor parallel ranks, each a process (default {ranks})")
     add("--model", type=Path, metavar="DIR", help="a Hugging Face model folder (default: SmolLM2-135M-Instruct)")
-    add("--load-sync", action="store_true", help="has no effect any more: loads are always asynchronous")
     add("--transfer-mode", choices=("direct", "staged"), help="how bytes move (default: the connector's choice)")
     add("--reference", type=Path, metavar="DIR", help="keep the reference run there, or use the one that is there")
     add("--keep", type=Path, metavar="DIR", help="work in this empty folder and keep it: logs, orders, results")

@@ -39,7 +39,6 @@ class Plan:
     connector: str | None = None  # "module:Class", another class to test; None: kvledger by its registered name
     store_delay_ms: int = 0
     fault_seed: int | None = None  # of ChaoticConnector
-    load_sync: bool = False
     transfer_mode: str | None = None
     compression: str = "off"
     local_store: str | None = None  # the folder of a local store, which the engines then use instead of an address
@@ -82,7 +81,6 @@ class Plan:
             "compression": self.compression,
             "save_decode_cache": True,  # not the default; more blocks in motion, more to check
             "write_policy": "write_through",  # the demo loads a prompt right after it was computed
-            "load_async": not self.load_sync,
             "trace_dir": self.trace_dir,
             "transfer_mode": self.transfer_mode or "auto",
         }

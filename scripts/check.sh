@@ -16,6 +16,6 @@ if (($# == 0)) && [ -n "$vllm$mooncake" ]; then
     set -- -q --jobs 4 --durations 12 -m "$markers" tests
 fi
 case "$*" in
-    "" | --changed* | --due | --all | "--all --deep" | --nightly | --release) exec "$python" -m scripts.stages "$@" ;;
+    "" | --changed* | --all | --nightly | --release) exec "$python" -m scripts.stages "$@" ;;
     *) exec "$python" -m pytest "$@" ;;
 esac

@@ -106,25 +106,6 @@ take_releases() {
     rest+=("$@")
 }
 
-# follow_moved_tests ARGUMENT...: leaves the arguments in $rest, with today's place for each folder of tests that 0.8 had
-# directly in tests/. The manual of 0.8 prints commands such as `./dev test --deep tests/rdma`.
-follow_moved_tests() {
-    local argument group
-    rest=()
-    for argument in "$@"; do
-        if [[ $argument =~ ^(\./|--[a-z-]+=)?tests([./])([a-z0-9]+)([./].*)?$ ]]; then
-            local before=${BASH_REMATCH[1]} separator=${BASH_REMATCH[2]} folder=${BASH_REMATCH[3]} after=${BASH_REMATCH[4]}
-            for group in formal real simulated support; do
-                if [ -d "$ROOT/tests/$group/$folder" ]; then
-                    argument="${before}tests$separator$group$separator$folder$after"
-                    say "tests/$folder is now tests/$group/$folder"
-                fi
-            done
-        fi
-        rest+=("$argument")
-    done
-}
-
 # Sets $python and the environment for the releases $vllm and $mooncake. Each is installed in .cache when it is first used.
 use_releases() {
     local folder=$VENV exports path="$ROOT:$ROOT/conformance"

@@ -15,7 +15,6 @@ MOONCAKE = "0.3.14"
 PREVIOUS = "2cf16f75"
 """The commit of kvledger's previous release."""
 SEED_VARIABLE = "TEST_SEED"
-DUE_NOTE = "--due now runs what your change concerns, as --changed does, because nothing records passed checks"
 
 
 @dataclass(frozen=True)
@@ -39,9 +38,7 @@ FOLDERS = {
     "unit/protocol": Folder(("no_second_run",)),
     "unit/vllm_glue": Folder(("vllm_interface", "vllm_contract")),
     "integration": Folder(("integration",), uses=(*_PRODUCT_AND_RIGS, "tests/integration/conftest.py")),
-    "conformance": Folder(
-        covers=("conformance/kvledger_conformance/", "conformance/examples/"), uses=("tests/conformance/",)
-    ),
+    "conformance": Folder(covers=("conformance/kvledger_conformance/",), uses=("tests/conformance/",)),
     "formal/model": Folder(covers=_MODEL_AND_TLC, uses=("impl/", "tests/formal/twins/", "docs/internals/protocol.md")),
     "formal/proof": Folder(("long", "no_second_run"), covers=(*_MODEL_AND_TLC, "conformance/proof/")),
     "formal/recordings": Folder(("long",), covers=("spec/", "conformance/recordings/")),

@@ -173,18 +173,11 @@ def begin(results: Results, commit: str, *, new_seed: bool, resume: bool) -> Non
 def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./dev test", allow_abbrev=False)
     choice = parser.add_mutually_exclusive_group()
-    for name in ("all", "nightly", "release", "due"):
+    for name in ("all", "nightly", "release"):
         choice.add_argument(f"--{name}", dest="set", action="store_const", const=name, default="quick")
     choice.add_argument("--changed", nargs="?", const="", metavar="COMMIT")
-    parser.add_argument("--deep", action="store_true")
     options = parser.parse_args(argv)
-    if options.deep and options.set != "all":
-        parser.error("--deep goes with --all, or with the arguments of pytest")
-    if options.deep:
-        options.set = "release"
-    if options.set == "due":
-        print(selection.DUE_NOTE)
-    if options.set == "due" or options.changed is not None:
+    if options.changed is not None:
         options.set = "changed"
     return options
 

@@ -41,10 +41,9 @@ with contextlib.suppress(ImportError):  # scripts/gpu-check.sh does without it
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--json", type=Path, metavar="FILE", help="write the number of tests by outcome there")
     parser.addoption("--deep", action="store_true", help="deep tests, too")
-    parser.addoption("--ci", "--landing", action="store_true", help="only the short tests, as .ci/run")
+    parser.addoption("--ci", action="store_true", help="only the short tests, as .ci/run")
     parser.addoption("--long", action="store_true", help="only the tests that .ci/run leaves out")
     parser.addoption("--since", metavar="COMMIT", help="only the tests that the changes since then concern")
-    parser.addoption("--due", action="store_true", help="--since, with the last commit that you have pushed")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -83,8 +82,8 @@ def is_concerned(item: pytest.Item, changed: Collection[str]) -> bool:
 
 def chosen(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
     """The tests that are to run now."""
-    if config.option.since or config.option.due:
-        changed = selection.changed_files(config.option.since or selection.default_base())
+    if config.option.since:
+        changed = selection.changed_files(config.option.since)
         return [item for item in items if is_concerned(item, changed)]
     if config.option.ci or config.option.long:
         return [item for item in items if is_long(item) == config.option.long]
@@ -107,7 +106,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """A change may concern no test, and an interrupted run may have left none."""
     options = session.config.option
-    may_be_empty = options.due or options.since or getattr(options, "goes_on", False)
+    may_be_empty = options.since or getattr(options, "goes_on", False)
     if may_be_empty and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
         session.exitstatus = pytest.ExitCode.OK
 
@@ -115,8 +114,6 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
     if seed():
         terminalreporter.write_line(f"generated tests ran with {SEED_VARIABLE}={seed()}")
-    if config.option.due:
-        terminalreporter.write_line(selection.DUE_NOTE)
     if path := config.getoption("--json"):
         counts = {outcome: len(terminalreporter.stats.get(outcome, [])) for outcome in OUTCOMES}
         path.write_text(json.dumps({"exit_code": int(exitstatus), **counts}, indent=2) + "\n")

@@ -59,9 +59,7 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
         "names", nargs="*", metavar="MODEL", help="models, reach checks or mutants; default: all but the long ones"
     )
     p.add_argument("--deep", action="store_true", help="also the long models")
-    p.add_argument("--ci", "--landing", action="store_true", help="as CI: the core models, with their mutants")
-    p.add_argument("--due", action="store_true", help="has no effect any more")
-    p.add_argument("--short", action="store_true", help="has no effect any more")
+    p.add_argument("--ci", action="store_true", help="as CI: the core models, with their mutants")
     p.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     p.add_argument(
         "--timeline",
@@ -72,33 +70,20 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     p.add_argument("--list", action="store_true", help="list what can be checked, run nothing")
     p.add_argument("--cfg", metavar="NAME", help="print one configuration, run nothing")
     p.add_argument("--record", action="store_true", help="take the figures of this run as the expected ones")
-    p.add_argument("--generated", action="store_true", help="has no effect any more")
-    p.add_argument("--resume", type=Path, metavar="FILE", help="has no effect any more")
     p.add_argument("--jobs", type=int, default=JOBS, metavar="N", help=f"JVMs at a time (default {JOBS})")
     options = p.parse_args(argv)
-    if options.generated:
-        return options, []
     if options.timeline and len(options.names) != 1:
         p.error("--timeline is of one model, reach check or mutant: name it")
     if options.names and (options.cfg or options.list):
         p.error("--list and --cfg run nothing: no further name goes with them")
     checks = manifest.load()
-    names = [current_name(name) for name in ([options.cfg] if options.cfg else options.names)]
+    names = [options.cfg] if options.cfg else options.names
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
-    if options.due or options.short:
-        print("--due and --short have no effect any more, because nothing records passed checks")
     if options.ci and not names:
         return options, [c for c in checks if is_core(c)]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
-
-
-def current_name(name: str) -> str:
-    current = manifest.retired().get(name, name)
-    if current != name:
-        print(f"{current} has replaced {name}", file=sys.stderr)
-    return current
 
 
 def is_core(check: Check) -> bool:
@@ -220,9 +205,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run_command(options: argparse.Namespace, checks: list[Check]) -> int:
-    if options.generated:
-        print("--generated does nothing any more: ./dev spec runs the mutants of spec/mutants/registry.toml")
-        return 0
     if options.list:
         for c in manifest.load():
             what = f"{c.property or 'pass':24} {c.mechanism or c.bounds}"

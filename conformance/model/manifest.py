@@ -157,11 +157,6 @@ def mistake(mutant: Check) -> dict[str, str]:
     return {name: value for name, value in mutant.constants.items() if name not in bounds}
 
 
-def retired() -> dict[str, str]:
-    """The names of earlier checks, each with the check that has taken its place."""
-    return dict(configurations.manifest()["retired"])
-
-
 def counts() -> dict[str, dict[str, int]]:
     """Recorded figures per check: distinct states and depth, or the length of the shortest trace."""
     return json.loads(COUNTS.read_text(encoding="utf-8")) if COUNTS.exists() else {}

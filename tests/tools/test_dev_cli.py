@@ -58,29 +58,6 @@ def test_releases_are_taken_out_and_other_arguments_stay(given: list[str], taken
     assert subprocess.check_output(["bash", "-euc", script, "bash", *given], cwd=ROOT, text=True) == taken
 
 
-@pytest.mark.parametrize(
-    ("given", "today"),
-    [
-        ("tests/e2e/rl::test_x[a b]", "tests/real/e2e/rl::test_x[a b]"),
-        ("./tests/refinement", "./tests/formal/refinement"),
-        ("--ignore=tests/published/", "--ignore=tests/simulated/published/"),
-        ("tests.twins.early_release:EarlyReleaseConnector", "tests.formal.twins.early_release:EarlyReleaseConnector"),
-        ("tests/real/gpu", "tests/real/gpu"),
-        ("tests/unit", "tests/unit"),
-        ("elsewhere/tests/gpu", "elsewhere/tests/gpu"),
-    ],
-)
-def test_a_moved_folder_of_tests_keeps_its_old_name(given: str, today: str) -> None:
-    script = '. scripts/lib.sh; follow_moved_tests "$@"; printf "%s|" "${rest[@]}"'
-    assert subprocess.check_output(["bash", "-euc", script, "bash", "", given], cwd=ROOT, text=True) == f"|{today}|"
-
-
-@pytest.mark.parametrize("verb", ["test", "demo"])
-def test_a_verb_says_where_a_folder_of_tests_is_now(verb: str) -> None:
-    run = dev(verb, "--help", "tests/gpu")
-    assert (run.returncode, run.stderr) == (0, "tests/gpu is now tests/real/gpu\n")
-
-
 def test_no_python(tmp_path: Path) -> None:
     """A machine without a fitting Python is told so, not left with a traceback."""
     for tool in ("bash", "dirname", "env"):

@@ -192,9 +192,15 @@ def test_a_release_has_the_nightly_set_each_supported_release_and_each_deep_mode
 
 @pytest.mark.parametrize(
     ("options", "name"),
-    [("", "quick"), ("--all", "all"), ("--all --deep", "release"), ("--due", "changed"), ("--changed HEAD", "changed")],
+    [
+        ("", "quick"),
+        ("--all", "all"),
+        ("--release", "release"),
+        ("--changed", "changed"),
+        ("--changed HEAD", "changed"),
+    ],
 )
-def test_old_options_choose_a_set(options, name):
+def test_options_choose_a_set(options, name):
     assert stages.parse(options.split()).set == name
 
 

@@ -237,11 +237,6 @@ def test_names_choose_what_runs_and_long_models_run_when_asked_for() -> None:
     assert main.read(["--deep"])[1] == everything
 
 
-def test_options_without_effect_are_accepted(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.main(["--generated", "--resume", "some.json", "Schedule.3-guard"]) == 0
-    assert len(capsys.readouterr().out.splitlines()) == 1
-
-
 def test_a_missing_jar_is_one_sentence_with_a_remedy(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -264,10 +259,3 @@ def test_one_real_run_with_json(tmp_path: Path) -> None:
 
 def test_the_readme_shows_the_recorded_figures() -> None:
     assert readme.current() == readme.table()
-
-
-def test_the_name_of_a_retired_check_runs_its_successor(capsys):
-    retired = manifest.retired()
-    _, checks = main.read(list(retired))
-    assert {check.name for check in checks} == set(retired.values())
-    assert "MCDefaultPath has replaced MCConfirm\n" in capsys.readouterr().err
