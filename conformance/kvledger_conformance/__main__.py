@@ -2,6 +2,7 @@
 
 import argparse
 import dataclasses
+import importlib.util
 import itertools
 import json
 import logging
@@ -24,6 +25,16 @@ if TYPE_CHECKING:  # this module imports vLLM, which a wrong call or a help text
 
 EXIT_HOLDS, EXIT_BROKEN, EXIT_USAGE = 0, 1, 2
 PROFILES = ("dev", "ci", "nightly")
+RENAMED_TARGETS = {
+    "kvledger-sync": "kvledger",
+    "lmcache_connector:in_memory": "lmcache",
+    "naive:NaiveConnector": "naive",
+    "vllm_connectors:example": "example",
+    "vllm_connectors:hf3fs": "hf3fs",
+    "vllm_connectors:multi": "multi",
+    "vllm_connectors:simple_cpu": "simple-cpu",
+}
+"""Today's name for each target that a stored finding of 0.9.0 or earlier may name."""
 
 HELP = """\
 examples:
@@ -305,7 +316,10 @@ def _replay(arguments: argparse.Namespace) -> int:
     from kvledger_conformance.suite import loading
 
     stored = _read(arguments.files[0], ("target", "shape", "script"))
-    target = loading.target_for(stored["target"], arguments.extra or stored.get("extra"))
+    name = stored["target"]
+    if name in RENAMED_TARGETS and not importlib.util.find_spec(name.partition(":")[0]):  # else it is the user's module
+        name = RENAMED_TARGETS[name]
+    target = loading.target_for(name, arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
     from kvledger_conformance.properties import Impossible, SuiteError
     from kvledger_conformance.suite import damage, driver, verdicts
@@ -329,7 +343,7 @@ def _replay(arguments: argparse.Namespace) -> int:
 def _read(path: Path, needed: tuple[str, ...]) -> dict[str, Any]:
     """A JSON object out of a file."""
     try:
-        value = json.loads(path.read_text())
+        value = json.loads(path.read_text(encoding="utf-8-sig"))
     except ValueError as error:
         raise UsageError(f"{path} is not JSON: {error}", "it should be a file that this suite wrote") from error
     missing = [name for name in needed if not isinstance(value, dict) or name not in value]

@@ -8,7 +8,7 @@ from collections import Counter
 
 from kvledger.protocol import Kind, LedgerView, Load
 from kvledger_conformance.engine.engine import Engine
-from kvledger_conformance.suite.properties import Violation
+from kvledger_conformance.properties import Violation
 
 
 def breaches(engine: Engine) -> list[str]:

@@ -1,6 +1,6 @@
 """Four bugs of vLLM's HF3FS connector, on a real engine: a CPU, and a model of two layers with random weights.
 
-Run it beside real_engine.py, with the conformance suite installed and conformance/examples on PYTHONPATH.
+Run it beside real_engine.py, with the conformance suite installed.
 The suite's target replaces the connector's GPU copy kernel, its CUDA streams and its HTTP hop.
 Each line of the output names a bug and says whether it is there.
 """
@@ -18,8 +18,8 @@ os.environ |= {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "VLLM_LO
 
 import vllm
 from real_engine import say, write_model
-from vllm_connectors import hf3fs
 
+from kvledger_conformance.connectors.hf3fs import hf3fs
 from kvledger_conformance.engine import compat, cuda
 from kvledger_conformance.testing import Setup
 

@@ -1,39 +1,33 @@
 """What an author writes: a target of a few lines, run from the command line or from the author's own pytest."""
 
-import importlib
 import json
 import re
-from pathlib import Path
 
 import pytest
 
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance import testing
+from kvledger_conformance.connectors.example import example
+from kvledger_conformance.connectors.hf3fs import hf3fs
+from kvledger_conformance.connectors.multi import multi
+from kvledger_conformance.connectors.simple_cpu import simple_cpu
 from kvledger_conformance.engine.compat import RELEASE
 from kvledger_conformance.suite import runner, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
 from tests.conformance.test_verdicts import NEVER_RESUMES, RECALL, broken, judged, named
 
-EXAMPLES = Path(cli.__file__).parents[1] / "examples"
 
-
-@pytest.fixture
-def vllms(monkeypatch):
-    monkeypatch.syspath_prepend(EXAMPLES)
-    return importlib.import_module("vllm_connectors")
-
-
-@pytest.mark.parametrize("name", ["example", "simple_cpu", "multi", "hf3fs"])
-def test_a_connector_of_vllm_brings_a_hit(vllms, name):
-    control = verdicts.control(getattr(vllms, name))
+@pytest.mark.parametrize("target", [example, simple_cpu, multi, hf3fs], ids=["example", "simple_cpu", "multi", "hf3fs"])
+def test_a_connector_of_vllm_brings_a_hit(target):
+    control = verdicts.control(target)
     assert control.verdict.holds, control.verdict
     assert not control.target.uses_store
-    assert bool(control.replaced) == (name != "example")
+    assert bool(control.replaced) == (target is not example)
 
 
-def test_a_connector_that_pins_its_blocks_holds_under_a_slow_copy(vllms):
-    assert judged(vllms.simple_cpu, NEVER_RESUMES).holds
+def test_a_connector_that_pins_its_blocks_holds_under_a_slow_copy():
+    assert judged(simple_cpu, NEVER_RESUMES).holds
 
 
 @pytest.mark.parametrize(
@@ -45,13 +39,13 @@ def test_a_connector_that_pins_its_blocks_holds_under_a_slow_copy(vllms):
         (NEVER_RESUMES, "stored-bytes-right"),
     ],
 )
-def test_the_bugs_of_hf3fs_are_found(vllms, scenario, finding):
-    assert broken(judged(vllms.hf3fs, scenario)) == finding
+def test_the_bugs_of_hf3fs_are_found(scenario, finding):
+    assert broken(judged(hf3fs, scenario)) == finding
 
 
-def test_extra_can_name_an_empty_folder(vllms, monkeypatch, tmp_path):
+def test_extra_can_name_an_empty_folder(monkeypatch, tmp_path):
     monkeypatch.setattr(runner, "SCENARIOS", named("two requests share a hit"))
-    target, file = f"{vllms.example.module}:ExampleConnector", tmp_path / "result.json"
+    target, file = f"{example.module}:ExampleConnector", tmp_path / "result.json"
     cli.main(
         ["--target", target, "--extra", '{"shared_storage_path": "{folder}/kv"}', "--machines=none", f"--json={file}"]
     )

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvledger_conformance.engine import compat
-from kvledger_conformance.engine.stream import Event, Stream, on, recorded
+from kvledger_conformance.stream import Event, Stream, on, recorded
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import driving, replay
 from kvledger_conformance.suite.scenarios import SCENARIOS

@@ -8,9 +8,9 @@ import pytest
 from conformance.refinement.targets import find
 from kvledger.protocol import RankLedger
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger_conformance.properties import CONTRACT, PROPERTIES, Impossible
 from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
-from kvledger_conformance.suite.properties import CONTRACT, PROPERTIES, Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 pytestmark = pytest.mark.starts_first

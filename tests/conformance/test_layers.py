@@ -1,13 +1,10 @@
-"""The folders of the suite import each other in one direction only, and moved names stay importable."""
+"""The folders of the suite import each other in one direction only."""
 
 import ast
 import graphlib
 from pathlib import Path
 
 import kvledger_conformance
-from kvledger_conformance import properties, stream
-from kvledger_conformance.engine import stream as earlier_stream
-from kvledger_conformance.suite import properties as earlier_properties
 
 PACKAGE = Path(kvledger_conformance.__file__).parent
 
@@ -32,8 +29,3 @@ def test_no_files_and_no_folders_import_each_other():
     assert folders["suite"] >= {"engine", "store"}
     graphlib.TopologicalSorter(files).prepare()
     graphlib.TopologicalSorter(folders).prepare()
-
-
-def test_moved_names_are_still_in_their_earlier_modules():
-    assert earlier_properties.Violation is properties.Violation
-    assert earlier_stream.Event is stream.Event

@@ -86,7 +86,7 @@ def test_wheel_has_every_module_of_the_suite_its_scenarios_and_nothing_else(unpa
 
 
 def test_wheel_runs_without_kvledger_and_mooncake(unpacked, tmp_path):
-    shutil.copy(SUITE / "examples" / "naive.py", tmp_path)
+    shutil.copy(SUITE / "kvledger_conformance" / "connectors" / "naive.py", tmp_path)
     done = python("-c", ALONE, EXTRA, path=unpacked, folder=tmp_path)
     assert "=> blocks-held-during-dma" in done.stdout, done.stderr
     assert done.stdout.splitlines()[-1].startswith(str(unpacked))

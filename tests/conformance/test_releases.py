@@ -2,17 +2,15 @@
 
 import dataclasses
 import json
-import sys
-from pathlib import Path
 
 import pytest
 
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.engine import compat
+from kvledger_conformance.properties import Impossible
 from kvledger_conformance.store.offloading import Copier
 from kvledger_conformance.suite import runner, targets
 from kvledger_conformance.suite.driver import Script, driving, replay
-from kvledger_conformance.suite.properties import Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")  # in-tree threads
@@ -85,16 +83,13 @@ def test_an_offloading_connector_that_does_not_wait_for_its_copies_is_found(monk
 
 
 def test_another_connector_meets_damage_only_on_request(monkeypatch, capsys):
-    monkeypatch.syspath_prepend(Path(cli.__file__).parents[1] / "examples")
     monkeypatch.setattr(runner, "SCENARIOS", [FLIP])
-    call = ["--target", "naive:NaiveConnector", "--extra", '{"master_address": "{address}"}', "--no-shrink"]
-    try:
-        assert cli.main([*call, "--machines", "damage"]) == cli.EXIT_HOLDS
-        assert "(--damage)" in capsys.readouterr().out
-        assert cli.main([*call, "--machines", "none", "--damage", "all"]) == cli.EXIT_BROKEN
-        assert "=> wrong-objects-refused" in capsys.readouterr().out
-    finally:
-        sys.modules.pop("naive", None)
+    target = "kvledger_conformance.connectors.naive:NaiveConnector"
+    call = ["--target", target, "--extra", '{"master_address": "{address}"}', "--no-shrink"]
+    assert cli.main([*call, "--machines", "damage"]) == cli.EXIT_HOLDS
+    assert "(--damage)" in capsys.readouterr().out
+    assert cli.main([*call, "--machines", "none", "--damage", "all"]) == cli.EXIT_BROKEN
+    assert "=> wrong-objects-refused" in capsys.readouterr().out
 
 
 def test_the_table_tells_holds_from_broken_and_from_not_checked(monkeypatch, tmp_path, capsys):

@@ -9,9 +9,9 @@ from conformance.refinement.twins.patches import PATCHES
 from kvledger.cli.timeline import Held, from_json
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.engine import compat
+from kvledger_conformance.properties import Impossible
 from kvledger_conformance.suite import report, runner, shrinking, targets
 from kvledger_conformance.suite.driver import Script, driving, replay
-from kvledger_conformance.suite.properties import Impossible
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.support.earlier import changed_fields
 from tests.support.processes import python
@@ -90,6 +90,22 @@ def test_replay_file(no_pins, tmp_path, capsys):
     file.write_text(json.dumps({"target": "kvledger-direct", "shape": shape, "past": [], "script": LONG}))
     assert cli.main(["replay", str(file)]) == cli.EXIT_BROKEN
     assert "=> blocks-held-during-dma" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("target", ["kvledger-sync", "naive:NaiveConnector", "vllm_connectors:simple_cpu"])
+def test_a_stored_finding_replays_although_its_target_has_a_new_name(target, tmp_path):
+    file = tmp_path / "finding.json"
+    script = [{"do": "add", "name": "a", "blocks": "ab", "tail": 1, "tokens": 1}]
+    file.write_text(json.dumps({"target": target, "shape": {}, "script": script}))
+    assert cli.main(["replay", str(file)]) in (cli.EXIT_HOLDS, cli.EXIT_BROKEN)
+
+
+def test_a_finding_replays_on_the_users_own_module_of_such_a_name(tmp_path, monkeypatch, capsys):
+    (tmp_path / "vllm_connectors.py").write_text("raise RuntimeError('the module of the user')")
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "finding.json").write_text(json.dumps({"target": "vllm_connectors:multi", "shape": {}, "script": []}))
+    assert cli.main(["replay", str(tmp_path / "finding.json")]) == cli.EXIT_USAGE
+    assert "the module of the user" in capsys.readouterr().err
 
 
 CRASH = """

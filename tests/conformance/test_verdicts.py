@@ -16,7 +16,7 @@ from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.dma import Dma
 from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite import driver, loading, runner, targets, verdicts
+from kvledger_conformance.suite import driver, hangs, loading, runner, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
 from tests.formal.twins.edits import Edit
@@ -173,7 +173,7 @@ def test_the_oracle_knows_a_long_prompt():
 def test_a_wait_with_a_timeout_ends_under_the_watch_for_hangs():
     with zmq.Context() as context, context.socket(zmq.PULL) as socket:
         socket.RCVTIMEO = 700
-        with driver.bounded(5), pytest.raises(zmq.Again):
+        with hangs.bounded(5), pytest.raises(zmq.Again):
             socket.recv()
 
 

@@ -52,7 +52,7 @@ def test_the_scenario_of_a_page_shows_its_bug():
 
 @pytest.mark.deep
 def test_a_real_engine_shows_the_bugs_of_hf3fs():
-    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/conformance:{ROOT}/conformance/examples"}
+    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/conformance"}
     command = [sys.executable, str(FOLDER / "hf3fs.py")]
     said = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=600).stdout
     for name in ON_A_REAL_ENGINE:

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from kvledger_conformance.stream import HOLD_TIMEOUT_S as HOLD_TIMEOUT_S
-
 PHASES = ("before", "during", "after")
 PAUSES = {"before": " (paused at its start)", "during": " (paused halfway)", "after": " (paused at its end)"}
 COPIES = ("copy_in", "copy_out")

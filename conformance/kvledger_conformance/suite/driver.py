@@ -23,15 +23,11 @@ from kvledger_conformance.store import calls
 from kvledger_conformance.store.transfer import COPIES, COPY_OF, Fault
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import blame, targets
-from kvledger_conformance.suite.blame import STANDARD_LIBRARY as STANDARD_LIBRARY
 from kvledger_conformance.suite.damage import damage
 from kvledger_conformance.suite.expectations import Expectations
-from kvledger_conformance.suite.hangs import LOOK_S as LOOK_S
-from kvledger_conformance.suite.hangs import HangError as HangError
-from kvledger_conformance.suite.hangs import bounded as bounded
+from kvledger_conformance.suite.hangs import HangError, bounded
 from kvledger_conformance.suite.timeline import Watch
 from kvledger_conformance.suite.traffic import TRAFFIC, Traffic
-from kvledger_conformance.suite.traffic import TRAFFIC_STEPS as TRAFFIC_STEPS
 
 IDLE_STEPS = 40
 """Steps in a row that schedule nothing before an engine whose store answers counts as stuck; the quarantine of the
@@ -40,7 +36,6 @@ STARVE_STEPS = 12
 """Steps for which running requests find no block; longer than a connector may ask core to wait (8 for kvledger)."""
 MOST_STEPS = 200
 """Steps within which everything must be over."""
-LATE_S = targets.Target.late_s
 IDLE_PAUSE_S = 0.03
 """Real time for a connector that does not follow the suite's clock, after each of the later idle steps."""
 MAX_LOADS = 3
@@ -58,8 +53,6 @@ LOOKUP_STEPS = 6
 NO_MOONCAKE = "only a Mooncake client fails in this way"
 NOT_INTERCEPTED = 'the suite cannot reach the store\'s "{}" call (name it with setup.intercept in a target)'
 NO_CLOCK = "the connector does not follow the suite's clock (use setup.follow_clock in a target)"
-OURS = ("/kvledger_conformance/", "/vllm/v1/", "/hypothesis/", "/importlib/", "<frozen ")
-"""Only programs for 0.1 import this."""
 DISTURBANCES = ("hold", "fault", "lose", "evict", "damage", "reset", "new_weights", "silent")
 """Actions after which a hit may be missing."""
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 from kvledger_conformance.suite import prose, verdicts
-from kvledger_conformance.suite.result import Finding, Result
+from kvledger_conformance.suite.result import HOLDS, Finding, Result
 
 NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """A connector's error may contain any character."""
@@ -34,7 +34,7 @@ def write(result: Result, path: Path) -> None:
 
 def _control(suite: ElementTree.Element, result: Result) -> None:
     case = _case(suite, "control", "store, forget, load")
-    if result.control != verdicts.HOLDS:
+    if result.control != HOLDS:
         stories = [finding.story for finding in result.findings]
         _mark(case, "failure" if stories else "error", result.control, "\n".join(stories))
 

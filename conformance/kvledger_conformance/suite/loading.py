@@ -175,15 +175,15 @@ def _try(target: Any) -> None:
     """Construct the connector in both roles, as every run will, so that a wrong setting is not told as a finding."""
     from kvledger_conformance.engine import compat
     from kvledger_conformance.store.world import World
-    from kvledger_conformance.suite import blame, driver, targets
+    from kvledger_conformance.suite import blame, hangs, targets
 
     try:
         compat.make_config(compat.Shape(), target.class_name, target.module, {})  # slow the first time: vLLM's part
-        with driver.bounded(TRIAL_S), targets.running(target, compat.Shape(), World()):
+        with hangs.bounded(TRIAL_S), targets.running(target, compat.Shape(), World()):
             pass
     except UsageError:
         raise
-    except driver.HangError as error:
+    except hangs.HangError as error:
         raise UsageError(
             f"constructing {target.class_name} takes more than {TRIAL_S:g} s\n{_tail(error)}",
             "is it waiting for something that the stand-in for the master does not answer?",

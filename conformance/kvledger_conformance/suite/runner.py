@@ -10,7 +10,7 @@ from kvledger_conformance.engine import compat
 from kvledger_conformance.properties import PROPERTIES, WRONG_KV, Violation
 from kvledger_conformance.suite import hazards, machines, shrinking, targets, verdicts
 from kvledger_conformance.suite.driver import NO_MOONCAKE, driving
-from kvledger_conformance.suite.result import Finding, Result, shortest
+from kvledger_conformance.suite.result import HOLDS, Finding, Result, shortest
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
 
 FINDINGS_PER_MACHINE = 4
@@ -85,7 +85,7 @@ def _may_lack_an_event(finding: Finding) -> bool:
 
 def _why_not_checked(name: str, result: Result) -> str:
     """The most common reason; empty if a scenario holds that has put the property in danger."""
-    if result.control != verdicts.HOLDS:
+    if result.control != HOLDS:
         return "the control brought no right hit back"
     ran = [one["broke"] for one in result.scenarios if one["hazard"] == name]
     if None in ran:

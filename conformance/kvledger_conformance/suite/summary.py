@@ -5,8 +5,8 @@ import textwrap
 from collections.abc import Collection
 
 from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite import prose, report, verdicts
-from kvledger_conformance.suite.result import Finding, Result, shortest
+from kvledger_conformance.suite import prose, report
+from kvledger_conformance.suite.result import HOLDS, Finding, Result, shortest
 
 WIDEST = 120
 NEEDS_CHECKSUM = (
@@ -56,7 +56,7 @@ def _remarks(result: Result, known: Collection[str]) -> list[str]:
     remarks = [NEEDS_CHECKSUM] if "wrong-objects-refused" in result.broken else []
     if any(map(_reuses_an_id, _new(result))):
         remarks.append(REUSED_ID)
-    if result.control != verdicts.HOLDS:
+    if result.control != HOLDS:
         remarks.append(f"The control (store a prompt, and load it again) has failed: {result.control}")
     passing = {one[key] for one in result.scenarios if one["broke"] is None for key in ("id", "name")}
     if mended := sorted(passing.intersection(known)):

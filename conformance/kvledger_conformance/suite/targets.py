@@ -356,7 +356,6 @@ BUILT_IN = {
         dataclasses.replace(
             KVLEDGER, name="kvledger-direct", options={"transfer_mode": "direct"}, damages=DIRECT_NOTICES
         ),
-        dataclasses.replace(KVLEDGER, name="kvledger-sync"),  # of earlier versions, which could load within a step
         dataclasses.replace(KVLEDGER, name="kvledger-decode", options={"save_decode_cache": True}),
         OFFLOADING,
         VLLM,

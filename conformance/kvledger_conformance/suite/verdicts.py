@@ -8,9 +8,7 @@ from kvledger_conformance.engine.compat import VLLM_VERSION, Shape
 from kvledger_conformance.properties import Impossible, SuiteError, Violation
 from kvledger_conformance.suite import blame, hazards
 from kvledger_conformance.suite.driver import Driver, Script, driving
-from kvledger_conformance.suite.result import BROKEN as BROKEN
-from kvledger_conformance.suite.result import HOLDS as HOLDS
-from kvledger_conformance.suite.result import NOT_CHECKED as NOT_CHECKED
+from kvledger_conformance.suite.result import HOLDS, NOT_CHECKED
 from kvledger_conformance.suite.scenarios import Scenario
 from kvledger_conformance.suite.targets import Target
 
@@ -23,9 +21,6 @@ CONTROL_PAST = frozenset(
     {"blocks-held-during-dma", "no-write-under-dma", "references-exact", "one-completion-per-load"}
 )
 """A connector that breaks these properties can still bring a hit. The scenarios look for them."""
-ABOUT_LOADS = ("load-errors-complete", "one-completion-per-load", "bounded-retries", "computes-on-right-bytes")
-ABOUT_SAVES = ("stored-bytes-right", "blocks-held-during-dma")
-"""Only earlier programs import these two. `hazards.py` says what each property needs."""
 SUITE_ERROR = "an error of the suite"
 NO_EVENT = (
     "The connector recorded no CUDA event and never synchronized. If it does so only for GPU tensors, "

@@ -13,9 +13,9 @@ from typing import Any
 
 from conformance.refinement import predicates
 from conformance.refinement.twins.patches import PATCHES, TOLD
+from kvledger_conformance.properties import Impossible, Violation
 from kvledger_conformance.suite import machines, targets
 from kvledger_conformance.suite.driver import replay
-from kvledger_conformance.suite.properties import Impossible, Violation
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 

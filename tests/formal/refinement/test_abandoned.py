@@ -17,10 +17,10 @@ from conformance.refinement import predicates
 from kvledger.cli import recorded
 from kvledger.observe import trace
 from kvledger_conformance.engine.compat import STATE, Shape
+from kvledger_conformance.properties import Violation
 from kvledger_conformance.store.transfer import read_segments
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import Driver, driving
-from kvledger_conformance.suite.properties import Violation
 
 AT_ONCE = 5
 """Steps from a request's arrival to its computation, if its load fails in between. The quarantine takes 20 steps."""
