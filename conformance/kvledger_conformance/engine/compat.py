@@ -1,4 +1,4 @@
-"""Differences between vLLM releases from 0.27.1 to 0.36, in one place: configuration, hook order, small APIs.
+"""Differences between vLLM releases from 0.27.1 to 0.36: configuration and small APIs. `hooks.py` has the hook order.
 
 Nothing here knows a connector. Each function says what differs and since when.
 """
@@ -29,7 +29,6 @@ os.environ.setdefault("VLLM_LOGGING_LEVEL", "CRITICAL")
 
 import torch
 import vllm
-from vllm import forward_context
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -543,51 +542,6 @@ def metadata_for(output: SchedulerOutput, ranks: int) -> Any:
     """A step's metadata as a rank sees it: by reference in one process, pickled towards several."""
     metadata = output.kv_connector_metadata
     return metadata if ranks == 1 else pickle.loads(pickle.dumps(metadata))
-
-
-def run_hooks(
-    connector: Any,
-    output: SchedulerOutput,
-    metadata: Any,
-    forward: Callable[[], None],
-    before_collect: Callable[[], None],
-) -> KVConnectorOutput:
-    """One step on one rank, in the order of vLLM's model runner up to 0.33. `hooks.py` has the later releases.
-
-    0.27 and 0.28 start loads before the forward, skip `wait_for_save` on empty steps and collect with `get_finished`;
-    from 0.29 on loads start after the forward unless it needs them, and `get_transfer_results` collects. Like the
-    runner, this collects from a `finally`, so also when the forward raised.
-    """
-    modern = hasattr(connector, "get_transfer_results")
-    empty = not output.num_scheduled_tokens
-    late_start = modern and not getattr(output, "has_sync_kv_loads", False)
-    result = KVConnectorOutput()
-    context = forward_context.get_forward_context() if forward_context.is_forward_context_available() else None
-    connector.handle_preemptions(metadata)
-    connector.bind_connector_metadata(metadata)
-    if not late_start:
-        connector.start_load_kv(context)
-    try:
-        forward()
-    finally:
-        if late_start:
-            connector.start_load_kv(context)
-        if modern or not empty:
-            connector.wait_for_save()
-        before_collect()
-        if modern:
-            transfers = connector.get_transfer_results(output.finished_req_ids)
-            result.finished_sending = transfers.finished_sending
-            result.finished_recving = transfers.finished_recving
-            result.failed_recving = transfers.failed_recving
-        else:
-            result.finished_sending, result.finished_recving = connector.get_finished(output.finished_req_ids)
-        result.invalid_block_ids = connector.get_block_ids_with_load_errors()
-        result.kv_connector_stats = connector.get_kv_connector_stats()
-        result.kv_cache_events = connector.get_kv_connector_kv_cache_events()
-        result.kv_connector_worker_meta = connector.build_connector_worker_meta()
-        connector.clear_connector_metadata()
-    return result
 
 
 def samples(request: Any) -> bool:

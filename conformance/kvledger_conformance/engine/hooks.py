@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 from vllm import forward_context
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import KVConnectorOutput
 
 from kvledger_conformance.engine import compat
@@ -19,6 +20,51 @@ from kvledger_conformance.engine import compat
 Action = Callable[[], None]
 Results = Callable[[], KVConnectorOutput]
 """Gives the transfer results of a step. It is called once, when the step's output leaves the rank."""
+
+
+def _run_hooks(
+    connector: Any,
+    output: SchedulerOutput,
+    metadata: Any,
+    forward: Callable[[], None],
+    before_collect: Callable[[], None],
+) -> KVConnectorOutput:
+    """One step on one rank, in the order of vLLM's model runner up to 0.33.
+
+    0.27 and 0.28 start loads before the forward, skip `wait_for_save` on empty steps and collect with `get_finished`;
+    from 0.29 on loads start after the forward unless it needs them, and `get_transfer_results` collects. Like the
+    runner, this collects from a `finally`, so also when the forward raised.
+    """
+    modern = hasattr(connector, "get_transfer_results")
+    empty = not output.num_scheduled_tokens
+    late_start = modern and not getattr(output, "has_sync_kv_loads", False)
+    result = KVConnectorOutput()
+    context = forward_context.get_forward_context() if forward_context.is_forward_context_available() else None
+    connector.handle_preemptions(metadata)
+    connector.bind_connector_metadata(metadata)
+    if not late_start:
+        connector.start_load_kv(context)
+    try:
+        forward()
+    finally:
+        if late_start:
+            connector.start_load_kv(context)
+        if modern or not empty:
+            connector.wait_for_save()
+        before_collect()
+        if modern:
+            transfers = connector.get_transfer_results(output.finished_req_ids)
+            result.finished_sending = transfers.finished_sending
+            result.finished_recving = transfers.finished_recving
+            result.failed_recving = transfers.failed_recving
+        else:
+            result.finished_sending, result.finished_recving = connector.get_finished(output.finished_req_ids)
+        result.invalid_block_ids = connector.get_block_ids_with_load_errors()
+        result.kv_connector_stats = connector.get_kv_connector_stats()
+        result.kv_cache_events = connector.get_kv_connector_kv_cache_events()
+        result.kv_connector_worker_meta = connector.build_connector_worker_meta()
+        connector.clear_connector_metadata()
+    return result
 
 
 class Hooks:
@@ -31,7 +77,7 @@ class Hooks:
 
     def step(self, output: Any, metadata: Any, forward: Action, before_collect: Action) -> Results:
         """Run the hooks of a step around its forward."""
-        results = compat.run_hooks(self._connector, output, metadata, forward, before_collect)
+        results = _run_hooks(self._connector, output, metadata, forward, before_collect)
         return lambda: results
 
     def poll(self) -> None:
