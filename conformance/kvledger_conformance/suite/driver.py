@@ -5,7 +5,6 @@ carries the script and the story. `finish` ends every run: the store answers aga
 must be true of an idle engine is checked.
 """
 
-import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,9 +19,9 @@ from kvledger_conformance.engine.engine import Engine, ForwardFailedError
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import Impossible, SuiteError, Violation, require
 from kvledger_conformance.store import calls
-from kvledger_conformance.store.transfer import COPIES, COPY_OF, Fault
+from kvledger_conformance.store.transfer import COPY_OF, Fault
 from kvledger_conformance.store.world import World
-from kvledger_conformance.suite import blame, targets
+from kvledger_conformance.suite import blame, story, targets
 from kvledger_conformance.suite.damage import damage
 from kvledger_conformance.suite.expectations import Expectations
 from kvledger_conformance.suite.hangs import HangError, bounded
@@ -90,7 +89,7 @@ class Driver:
         self.script.append({"do": action, **arguments})
         shown = ", ".join(f"{k}={v}" for k, v in arguments.items())
         self._story.append(f"{len(self.script):>3}  {action}" + (f"({shown})" if shown else ""))
-        before = self._transfers()
+        before = story.states(self.world)
         try:
             self._guarded(method, arguments)
         except Violation as violation:
@@ -145,26 +144,14 @@ class Driver:
 
     def story(self, violation: Violation | None = None) -> str:
         """The run so far, in words."""
-        lines = _folded(self._story)
+        lines = story.folded(self._story)
         if violation is not None:
             lines.append(f"  => {violation}")
         return "\n".join(lines)
 
-    def _transfers(self) -> dict[int, str]:
-        return {t.number: _state(t) for t in self.world.transfers}
-
     def _tell_transfers(self, before: dict[int, str]) -> None:
-        for transfer in self.world.transfers:
-            state = _state(transfer)
-            if before.get(transfer.number) == state or transfer.client == "lookup":
-                continue
-            is_own = transfer.operation in COPIES or transfer.operation in self.world.intercepted
-            if is_own and transfer.number not in before and not (transfer.in_call or transfer.fault):
-                continue  # the connector's own copies and calls are many, and told only if they were held or have failed
-            blocks = sorted(transfer.blocks)
-            where = f" blocks {blocks}" if blocks else ""
-            fault = f" [{transfer.fault}]" if transfer.fault and transfer.number not in before else ""
-            self.note(f"{transfer.client}: {transfer.operation} #{transfer.serial}{where} {state}{fault}")
+        for line in story.changes(self.world, before):
+            self.note(line)
 
     # -- requests ----------------------------------------------------------
 
@@ -629,23 +616,6 @@ class Driver:
 
 def _loading(requests: Iterable[Any]) -> bool:
     return any(r.status is RequestStatus.WAITING_FOR_REMOTE_KVS for r in requests)
-
-
-def _folded(lines: list[str]) -> list[str]:
-    """Equal lines in a row told once."""
-    out: list[str] = []
-    for line, run in itertools.groupby(lines):
-        count = len(list(run))
-        out.append(line if count == 1 else f"{line}   (x{count})")
-    return out
-
-
-def _state(transfer: Any) -> str:
-    if transfer.at is not None:
-        return f"held {transfer.at}"
-    if transfer.late:
-        return "gave up, bytes still move"
-    return "runs" if transfer.in_call else "is over"
 
 
 @contextmanager
