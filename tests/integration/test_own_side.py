@@ -26,7 +26,9 @@ class NamesNoArgument(SchedulerSide):
 def test_a_subclass_gets_the_engine_and_the_store(engines, tmp_path, monkeypatch, side_class):
     monkeypatch.setattr(FaultyConnector, "parts", replace(FaultyConnector.parts, scheduler_side=side_class))
     records = tmp_path / "records"
-    engine = start_under_core(engines, connector=FaultyConnector, disk_dir=str(tmp_path / "disk"), record_dir=str(records))
+    engine = start_under_core(
+        engines, connector=FaultyConnector, disk_dir=str(tmp_path / "disk"), record_dir=str(records)
+    )
     side = engine.connector.scheduler_side
     engine.serve("a", PROMPT)
     engine.assert_right()
