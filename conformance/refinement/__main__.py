@@ -17,26 +17,21 @@ def add_commands(known: Any) -> None:
     tours.add_argument("--profile", default="dev", choices=suite.PROFILES, help="nightly: the larger slices, too")
     tours.add_argument("--lock", action="store_true", help="keep the graphs' figures in graph.lock")
     suite.add_outputs(tours)
-    for name, command, about in (
-        ("machine", commands.traces, "drive the whole connector along traces of the model that Hypothesis chooses"),
-        ("walk", commands.renamed, "now: machine"),
-        ("two-sided", commands.renamed, "now: machine"),
-    ):
-        machine = suite.add_command(known, name, command, about)
-        machine.add_argument("--profile", default="dev", choices=suite.PROFILES, help="how many traces are tried")
-        machine.add_argument("--lock", action="store_true", help="let TLC make stale counterexamples anew")
-        machine.add_argument(
-            "--slice",
-            action="append",
-            choices=(*tour.SLICES, *tour.NIGHTLY, tour.WHOLE, *tour.RETIRED),
-            help="only this slice; default: all but MC, the whole main case",
-        )
-        machine.add_argument(
-            "--bug", choices=bugs.TWINS, help="instead: take the fix for this issue of vLLM out, and show how it fails"
-        )
-        if name == "two-sided":
-            machine.add_argument("--twins", type=Path, help="has no effect any more")
-        suite.add_outputs(machine)
+    machine = suite.add_command(
+        known, "machine", commands.traces, "drive the whole connector along traces of the model that Hypothesis chooses"
+    )
+    machine.add_argument("--profile", default="dev", choices=suite.PROFILES, help="how many traces are tried")
+    machine.add_argument("--lock", action="store_true", help="let TLC make stale counterexamples anew")
+    machine.add_argument(
+        "--slice",
+        action="append",
+        choices=(*tour.SLICES, *tour.NIGHTLY, tour.WHOLE),
+        help="only this slice; default: all but MC, the whole main case",
+    )
+    machine.add_argument(
+        "--bug", choices=bugs.TWINS, help="instead: take the fix for this issue of vLLM out, and show how it fails"
+    )
+    suite.add_outputs(machine)
     twins = suite.add_command(known, "twins", commands.twins, "put each historic bug into kvledger, and find it")
     twins.add_argument("--json", type=Path, help="write the result there")
     summary = suite.add_command(known, "summary", commands.summary, "one table of all results")

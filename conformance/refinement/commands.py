@@ -50,7 +50,7 @@ def traces(arguments: argparse.Namespace) -> int:
         _say(f"stale: {line} (machine --lock makes it anew)")
     slices = []
     for name in arguments.slice or (*tour.SLICES, *tour.NIGHTLY):
-        slices.append(row := machine.run(graph.export(tour.RETIRED.get(name, name)), arguments.profile))
+        slices.append(row := machine.run(graph.export(name), arguments.profile))
         _say(f"slice {row['name']:11} {row['steps']:>7} actions  {row['failure'] or 'no divergence'}")
     examples = []
     of_mutants = {} if arguments.slice else counterexamples.load()
@@ -75,12 +75,6 @@ def _bug(arguments: argparse.Namespace) -> int:
         result = {"bug": arguments.bug, "with_fix": with_fix, "without_fix": without_fix}
         arguments.json.write_text(json.dumps(result, indent=1) + "\n")
     return status(not with_fix and bool(without_fix))
-
-
-def renamed(arguments: argparse.Namespace) -> int:
-    """`walk` and `two-sided`, which people may still call."""
-    _say("This command is now `./dev conformance machine`, which runs instead.")
-    return traces(arguments)
 
 
 def twins(arguments: argparse.Namespace) -> int:

@@ -132,8 +132,6 @@ NIGHTLY = ("loads",)
 """Larger ones."""
 WHOLE = "MC"
 """The whole graph of the main case. It is too large for a tour, so only the machine takes it, and only by name."""
-RETIRED = {"stagedreuse": "hazards"}
-"""Earlier names that `--slice` still accepts, each with the slice that has taken its place."""
 LOCK = Path(__file__).resolve().parent / "graph.lock"
 """The reviewed file of the graphs' figures."""
 

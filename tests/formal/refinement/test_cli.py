@@ -3,7 +3,6 @@
 import pytest
 
 from conformance.refinement import __main__ as cli
-from conformance.refinement import commands
 from conformance.refinement.targets import with_predicates
 from kvledger_conformance.__main__ import EXIT_USAGE
 from kvledger_conformance.suite import targets
@@ -15,19 +14,14 @@ def test_tours_without_java_or_tlc(monkeypatch, capsys):
     assert "/nowhere/tla2tools.jar is not a jar file. Remedy: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("arguments", [["tours", "--target", "kvledger"], ["walk", "x"], ["summary"], ["twins", "x"]])
+@pytest.mark.parametrize(
+    "arguments", [["tours", "--target", "kvledger"], ["machine", "x"], ["summary"], ["twins", "x"]]
+)
 def test_commands_refuse_what_they_do_not_know(arguments, capsys):
     with pytest.raises(SystemExit) as refusal:
         cli.main(arguments)
     assert refusal.value.code == EXIT_USAGE
     assert "usage: ./dev conformance" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("old", [["walk", "--profile", "ci"], ["two-sided", "--twins", "twins.json"]])
-def test_old_names_run_the_machine_and_say_so(old, monkeypatch, capsys):
-    monkeypatch.setattr(commands, "traces", lambda _arguments: 7)
-    assert cli.main(old) == 7
-    assert capsys.readouterr().out.count("machine") == 1
 
 
 def test_kvledger_is_checked_against_its_model():
