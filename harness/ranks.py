@@ -10,7 +10,7 @@ from kvledger.cache.floats import Floats
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.join import store_health
-from kvledger.protocol import Job, Report, StepPlan
+from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.runtime.clock import running_time
 from kvledger.settings.config import Settings
 from kvledger.worker.parts import RankParts
@@ -53,10 +53,17 @@ class BareRank:
         return self.side.threads
 
     def submit(self, *jobs: Job, forward_failed: bool = False) -> None:
-        """The hooks of a step with these jobs, up to the end of its forward."""
+        """The hooks of a step with these jobs, up to the end of its forward, and the verdict on its saves."""
         self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=jobs))
         self.side.start_loads()
         self.side.submit_stores(forward_failed=forward_failed)
+        if not forward_failed:
+            self.confirm(*jobs)
+
+    def confirm(self, *jobs: Job) -> None:
+        """The output of these jobs' step has arrived, so the next step's plan lets their saves start."""
+        if saves := tuple(job.job_id for job in jobs if job.kind is Kind.STORE):
+            self.side.bind(StepPlan(namespace=self.keys.agreement, confirmed=saves))
 
     def collect(self) -> StepResults:
         """The last hook of a step."""

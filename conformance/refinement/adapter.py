@@ -112,7 +112,7 @@ class LedgerAdapter(Adapter):
         plan = self.pipe[before["accepted"][k]]
         self.rank[k].apply_verdicts(plan.confirmed, plan.cancelled)
         for job in plan.jobs:
-            self.rank[k].accept(job, holds_stores=plan.holds_stores)
+            self.rank[k].accept(job)
 
     def do_RankForward(self, _before: State, _after: State) -> None:  # noqa: N802
         """The ledgers are not told."""

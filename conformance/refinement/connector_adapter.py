@@ -392,6 +392,7 @@ def _of_another_engine(of: Deployment, namespace: str, k: int, content: Content,
         rank.write(1, content)
         job = Job(job_id=1, kind=Kind.STORE, generation=1, block_ids=(1,), hashes=(name_of(content[0]),), epoch=epoch)
         rank.begin_step(LedgerMetadata(StepPlan(namespace=namespace, jobs=(job,))), stores=True).decide(passes=True)
+        rank.begin_step(LedgerMetadata(StepPlan(namespace=namespace, confirmed=(1,))), stores=False)
         settle()
         call = rank.take_call(Kind.STORE)
         return call.keys[0], call.read(0)

@@ -68,7 +68,8 @@ class Rank:
         self.cache = cache
         self.open: dict[int, Job] = {}
         self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="gpu-check")
-        self._side = BareRank(settings, KEYS, self._client, cache.layers, len(cache.blocks), record_fence=fence).side
+        self._rank = BareRank(settings, KEYS, self._client, cache.layers, len(cache.blocks), record_fence=fence)
+        self._side = self._rank.side
 
     def step(self, *jobs: Job, forward: Callable[[], object] = lambda: None) -> list[Job]:
         """One step with these new jobs. Returns the jobs that have ended, and raises if a job has failed."""
@@ -77,6 +78,7 @@ class Rank:
         forward()
         self._side.start_loads()
         self._side.submit_stores(forward_failed=False)
+        self._rank.confirm(*jobs)
         reports = self._side.collect().reports
         ended = [self.open.pop(report.job_id) for report in reports]
         if failed := [report.result.name for report in reports if report.result is not Result.DONE]:

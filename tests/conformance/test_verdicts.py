@@ -148,7 +148,7 @@ def test_kvledger_named_as_a_class_breaks_nothing(run):
 def test_any_target_can_have_late_forwards():
     """On CPU tensors kvledger waits for no event, which is wrong if a forward is late and the save is not held."""
     target = dataclasses.replace(loading.target_for(KVLEDGER_AS_CLASS, None), late_forwards=True)
-    with Edit("worker.side:RankSide.bind", "plan.holds_stores", "False").applied():
+    with Edit("protocol.rank:RankLedger.accept", "job.kind is Kind.STORE", "False").applied():
         assert broken(judged(target, LATE_FORWARD)) == "stored-bytes-right"
 
 

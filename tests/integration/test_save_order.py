@@ -43,8 +43,8 @@ class LateRank(BareRank):
         client, caches = connect(settings, name="late"), make_caches("cpu", None, 1, SHAPE)
         super().__init__(settings, keys, client, caches, BLOCKS, record_fence=lambda _: Fence(WatchedEvent(self)))
 
-    def play(self, hooks, *, blocks=(), saves=(), load=False, **plan):
-        """One step, with a job for each block of `saves`."""
+    def play(self, hooks, *, blocks=(), saves=(), load=False, confirms=True, **plan):
+        """One step, with a job for each block of `saves`. If it `confirms`, their verdict follows as early as it can."""
         jobs = [job(next(self._job_ids), Kind.STORE, [block], [block]) for block in saves]
         if load:
             jobs.insert(0, job(next(self._job_ids), Kind.LOAD, [TARGET], [NOT_STORED], reply_to="r"))
@@ -59,6 +59,8 @@ class LateRank(BareRank):
         for hook in hooks.split():
             self._rest()
             actions[hook]()
+        if confirms:
+            self.confirm(*jobs)
 
     def _fill(self, blocks):
         for block in blocks:
@@ -121,14 +123,14 @@ def test_each_save_of_a_step_has_the_fence(rank):
 
 def test_a_confirmed_save_still_waits_for_its_forward(rank):
     """A step's output can leave while a draft model still writes."""
-    rank.play(USUAL, blocks=[1], saves=[1], holds_stores=True)
+    rank.play(USUAL, blocks=[1], saves=[1], confirms=False)
     rank.play(STEPS["no forward"], confirmed=(1,))
     rank.run_forwards()
     assert rank.stored(1) == [1]
 
 
 def test_a_held_save_waits_for_its_verdict_and_is_reported_once(rank):
-    rank.play(USUAL, blocks=[1, 2, 3], saves=[1, 2, 3], holds_stores=True)
+    rank.play(USUAL, blocks=[1, 2, 3], saves=[1, 2, 3], confirms=False)
     for _ in range(2):
         rank.play(STEPS["no forward"], confirmed=(2,), cancelled=(3,))
         rank.run_forwards()
@@ -138,7 +140,7 @@ def test_a_held_save_waits_for_its_verdict_and_is_reported_once(rank):
 
 @pytest.mark.parametrize("end", ["unregister", "close"])
 def test_a_held_save_is_dropped_when_its_memory_goes(rank, end):
-    rank.play(USUAL, blocks=[1], saves=[1], holds_stores=True)
+    rank.play(USUAL, blocks=[1], saves=[1], confirms=False)
     getattr(rank.side, end)()
     assert [report.result for report in rank.collect().reports] == [Result.DROPPED]
 

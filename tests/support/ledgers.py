@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from kvledger.protocol import Job, Kind, Ledger, PinTable, RankLedger, Report, Result, Settled
+from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 
 BLOCKS = [10, 11, 12, 13, 14, 15, 16, 17]
 HASHES = [bytes([i]) * 8 for i in range(8)]
@@ -84,11 +85,17 @@ def make_job(job_id: int, kind: Kind = Kind.STORE, **fields: Any) -> Job:
     return Job(job_id=job_id, kind=kind, **given)
 
 
+def queue(rank: RankLedger | LockedRankLedger, job: Job) -> None:
+    """The rank accepts the job, and a save gets its verdict."""
+    rank.accept(job)
+    rank.apply_verdicts(confirmed=[job.job_id], refused=())
+
+
 def make_rank(*jobs: int, running: bool = False) -> RankLedger:
-    """Rank 3 (stuck after 10 s, quarantine 100 s), which has been told these store jobs and perhaps started them at 0 s."""
+    """Rank 3 (stuck after 10 s, quarantine 100 s), which has queued these store jobs and perhaps started them at 0 s."""
     rank = RankLedger(rank=3, stuck_after_s=10.0, quarantine_s=100.0)
     for job_id in jobs:
-        rank.accept(make_job(job_id))
+        queue(rank, make_job(job_id))
         if running:
             rank.start(Kind.STORE, 0.0)
     return rank

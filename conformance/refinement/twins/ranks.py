@@ -23,6 +23,10 @@ def _lose(self: RankLedger, job_id: int) -> None:
         jobs.pop(job_id, None)
 
 
+def _start_without_verdict(self: RankSide) -> None:
+    self._ledger.apply_verdicts(confirmed=self._unreported, refused=())
+
+
 # -- reports ----------------------------------------------------------------
 
 
@@ -102,13 +106,14 @@ def store_when_told() -> Iterator[Swap]:
     def start_all(self: RankSide) -> None:
         start(self)
         self._accept(Kind.STORE)
+        _start_without_verdict(self)
 
     bind = RankSide.bind
 
     def bind_and_start(self: RankSide, plan: Any) -> None:
         bind(self, plan)
-        self._holds_stores = False
         self._accept(Kind.STORE)
+        _start_without_verdict(self)
 
     yield RankSide, "start_loads", start_all
     yield RankSide, "bind", bind_and_start
@@ -120,9 +125,10 @@ def publish_after_failed_forward() -> Iterator[Swap]:
     submit = RankSide.submit_stores
 
     def submit_anyway(self: RankSide, *, forward_failed: bool) -> None:
-        if forward_failed:
-            self._holds_stores = False
+        of_step = list(self._unsubmitted)
         submit(self, forward_failed=False)
+        if forward_failed:
+            self._ledger.apply_verdicts(confirmed=of_step, refused=())
 
     yield RankSide, "submit_stores", submit_anyway
 

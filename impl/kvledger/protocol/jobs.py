@@ -168,6 +168,7 @@ class StepPlan(Struct, frozen=True, gc=False):
 
     namespace: str
     jobs: tuple[Job, ...] = ()
+    """The ranks hold each store among them until a later plan confirms or cancels it."""
     cancelled: tuple[int, ...] = ()
     """For `RankDrop`: the ids of loads that nobody waits for any more, and of held stores that are refused."""
     discard: tuple[Job, ...] = ()
@@ -177,8 +178,6 @@ class StepPlan(Struct, frozen=True, gc=False):
     samples: tuple[tuple[int, int], ...] = ()
     """Cache groups, each with a block that this step fills. Every rank answers once with a sample of it (model `Copies`)."""
     uses: tuple[Use, ...] = ()
-    holds_stores: bool = False
-    """Whether the ranks hold this step's store jobs until a later plan confirms or cancels them. The connector always asks so."""
     confirmed: tuple[int, ...] = ()
     """The ids of held stores that may start, because all their blocks are confirmed. A plan may repeat a verdict."""
     prefetches: Prefetches | None = None

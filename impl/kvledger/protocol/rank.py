@@ -2,7 +2,7 @@
 
 The scheduler side frees KV blocks because of what the ranks report, so these rules must hold whatever fails:
 
-- A held save starts only after the scheduler side has confirmed it.
+- A save starts only after the scheduler side has confirmed it.
 - Each job is reported exactly once.
 - A job that may still move bytes of KV blocks is not reported before its time limit.
 - Nothing here is kept by request id, because vLLM reuses those ids.
@@ -73,19 +73,21 @@ class RankLedger:
         self._copied: list[int] = []
         self._retired: OrderedDict[int, None] = OrderedDict()
 
-    def accept(self, job: Job, *, holds_stores: bool = False) -> None:
-        """`RankAccept`: queue the job. With `holds_stores`, a save first waits for its verdict (`Taken` in the model).
+    def accept(self, job: Job) -> None:
+        """`RankAccept`: queue a load, or hold a save until its verdict (`Taken` in the model).
 
         Raises:
             ProtocolError: this rank has seen the job before.
         """
-        job_id = job.job_id
-        if job_id in self._held or job_id in self._refused or job_id in self._jobs or job_id in self._retired:
-            raise ProtocolError("job told twice", job_id=job_id, rank=self._rank, action="RankAccept")
-        if holds_stores and job.kind is Kind.STORE:
-            self._held[job_id] = job
+        self._check_new(job.job_id)
+        if job.kind is Kind.STORE:
+            self._held[job.job_id] = job
         else:
             self._enqueue(job)
+
+    def _check_new(self, job_id: int) -> None:
+        if job_id in self._held or job_id in self._refused or job_id in self._jobs or job_id in self._retired:
+            raise ProtocolError("job told twice", job_id=job_id, rank=self._rank, action="RankAccept")
 
     def apply_verdicts(self, confirmed: Iterable[int], refused: Iterable[int]) -> list[Job]:
         """`Judged`, a part of `RankAccept`: queue the confirmed saves. Returns the refused saves, which the caller must `drop`.
@@ -198,7 +200,8 @@ class RankLedger:
         self._held.pop(job.job_id, None)
         self._refused.discard(job.job_id)
         if job.job_id not in self._jobs:
-            self.accept(job)
+            self._check_new(job.job_id)
+            self._enqueue(job)
         self._report(self._jobs[job.job_id], "RankDrop", Result.DROPPED, _all(job))
 
     def cancel(self, job_id: int) -> bool:

@@ -344,7 +344,6 @@ class SchedulerSide:
             forward=forward,
             samples=samples,
             uses=self._upkeep.take_uses(),
-            holds_stores=True,
             confirmed=tuple(verdicts.confirmed),
             prefetches=prefetches,
             step=self.confirmed.marks.last_step if self.early_loads.are_possible else 0,

@@ -113,7 +113,6 @@ class RankSide:
         self._unsubmitted: dict[int, Job] = {}
         self._unreported: set[int] = set()
         """The ids of all jobs from `bind` until `collect` has handed out their reports."""
-        self._holds_stores = False
         self._forward = True
         self._loads = OrderedDict[int, tuple[Job, float]]()
         """Loads that vLLM waits for, and when each is given up at the earliest; the earliest first."""
@@ -209,7 +208,6 @@ class RankSide:
             self._answer_samples(computed=False)
             self._to_sample = [(group, block_id, self._sample(group, block_id)) for group, block_id in plan.samples]
         self._forward = plan.forward
-        self._holds_stores = plan.holds_stores
         if plan.confirmed or plan.cancelled:
             self._apply_verdicts(plan)
         if plan.jobs or plan.step:
@@ -294,7 +292,7 @@ class RankSide:
             return
         for job in jobs:
             self._fences[job.job_id] = fence if fence is not None else self._load_fences.of(job)
-            self._ledger.accept(job, holds_stores=self._holds_stores)
+            self._ledger.accept(job)
         self._drop_if_down(kind)
 
     def _drop(self, jobs: Collection[Job], why: str) -> None:

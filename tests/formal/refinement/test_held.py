@@ -24,7 +24,7 @@ def rank(request):
 
 def step(rank, **fields):
     """Returns the step's fence."""
-    plan = StepPlan(namespace=rank.connector.rank_side.parts.keys.agreement, holds_stores=True, **fields)
+    plan = StepPlan(namespace=rank.connector.rank_side.parts.keys.agreement, **fields)
     return rank.begin_step(LedgerMetadata(plan), stores=bool(plan.jobs))
 
 

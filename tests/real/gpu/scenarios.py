@@ -33,6 +33,7 @@ def step(rank: Rank, jobs: tuple[Job, ...], blocks: range, value: int) -> list[R
     forward(rank, blocks, value)
     rank.side.start_loads()
     rank.side.submit_stores(forward_failed=False)
+    rank.confirm(*jobs)
     return results(rank)
 
 
@@ -74,9 +75,10 @@ def jobs_between_forwards(rank: Rank) -> None:
 def store_without_a_forward(rank: Rank) -> None:
     """A step may compute nothing, and store blocks that an earlier step's forward has yet to fill."""
     forward(rank, SOURCES, 1)
-    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(store_job(1),), forward=False))
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(save := store_job(1),), forward=False))
     rank.side.start_loads()
     rank.side.submit_stores(forward_failed=False)
+    rank.confirm(save)
     assert results(rank) == [Result.DONE], "the store failed"
     assert_stored(rank, 1)
 
@@ -90,9 +92,10 @@ def store_beside_a_load(rank: Rank) -> None:
 
 def store_after_a_failed_forward(rank: Rank) -> None:
     """The forward has launched only some of its kernels. The store never replaces an object, so it must get none."""
-    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(store_job(1),)))
+    rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(save := store_job(1),)))
     forward(rank, SOURCES[:1], 1)
     rank.side.submit_stores(forward_failed=True)
+    rank.confirm(save)  # the rank must not rely on the verdict alone
     results(rank)
     assert store(rank, 1) == [Result.DONE], "the second store failed"
     assert_stored(rank, 1)

@@ -9,7 +9,7 @@ import pytest
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Copied, Kind, Life, RankSnapshot, Report, Result
 from kvledger.protocol import rank as rank_module
-from tests.support.ledgers import make_job, make_rank
+from tests.support.ledgers import make_job, make_rank, queue
 
 UNKNOWN = 9
 """A job that no rank of these tests has been told."""
@@ -23,7 +23,7 @@ class TestStart:
     def test_takes_the_jobs_of_a_kind_in_job_id_order(self):
         rank = make_rank()
         for job_id, kind in ((3, Kind.STORE), (2, Kind.LOAD), (1, Kind.STORE)):
-            rank.accept(make_job(job_id, kind))
+            queue(rank, make_job(job_id, kind))
         started = [rank.start(kind, 0.0) for kind in (Kind.LOAD, Kind.STORE, Kind.STORE, Kind.STORE)]
         assert [job and job.job_id for job in started] == [2, 1, 3, None]
 
@@ -163,7 +163,7 @@ class TestDrop:
     def test_of_the_queued_jobs_of_a_kind_leaves_those_that_run_and_the_other_kind(self):
         rank = make_rank(1, running=True)
         for job_id, kind in ((2, Kind.STORE), (3, Kind.STORE), (4, Kind.LOAD)):
-            rank.accept(make_job(job_id, kind))
+            queue(rank, make_job(job_id, kind))
         assert rank.drop_queued(Kind.STORE) == 2
         assert [r.job_id for r in rank.take_reports()] == [2, 3]
         assert rank.is_open(1)
@@ -174,7 +174,7 @@ class TestDrop:
 def test_a_job_is_open_from_accept_to_report():
     rank = make_rank()
     assert not rank.is_open(1)
-    rank.accept(make_job(1))
+    queue(rank, make_job(1))
     assert rank.is_open(1)
     assert not rank.is_idle()
     rank.start(Kind.STORE, 0.0)
@@ -196,7 +196,7 @@ def test_reports_are_handed_out_once_in_the_order_in_which_the_jobs_ended():
 def test_figures_count_the_jobs_of_each_life():
     rank = make_rank(1, 2, 3, running=True)
     for job_id in range(4, 8):
-        rank.accept(make_job(job_id))
+        queue(rank, make_job(job_id))
     rank.quarantine(1, (0,), 0.0)
     rank.copied(2)
     for job_id in (8, 9, 10):
@@ -215,7 +215,7 @@ def test_reported_jobs_are_remembered_the_oldest_are_forgotten(monkeypatch):
     for job_id in (2, 3):
         with pytest.raises(ProtocolError, match="told twice"):
             rank.accept(make_job(job_id))
-    rank.accept(make_job(1))
+    queue(rank, make_job(1))
     assert rank.is_open(1)
 
 
@@ -297,7 +297,7 @@ def test_only_a_queued_job_can_be_started_by_its_id():
 
 def test_the_sizes_of_the_next_queued_jobs_are_told():
     rank = make_rank(2, 3)
-    rank.accept(make_job(1, block_ids=(7,), hashes=(b"c",)))
+    queue(rank, make_job(1, block_ids=(7,), hashes=(b"c",)))
     assert rank.queued_blocks(Kind.STORE, 2) == [1, 2]
 
 
@@ -306,11 +306,11 @@ class TestHold:
     def rank(self):
         rank = make_rank()
         for job_id in (1, 2, 3, 8):
-            rank.accept(make_job(job_id), holds_stores=True)
+            rank.accept(make_job(job_id))
         return rank
 
     def test_a_load_starts_while_the_stores_wait(self, rank):
-        rank.accept(make_job(4, Kind.LOAD), holds_stores=True)
+        rank.accept(make_job(4, Kind.LOAD))
         assert (rank.start(Kind.STORE, 0.0), rank.start_job(1, 0.0), rank.start_job(4, 0.0)) == (None, False, True)
 
     def test_each_store_follows_its_own_first_verdict(self, rank):

@@ -11,7 +11,7 @@ import pytest
 
 from kvledger.errors import ProtocolError
 from kvledger.protocol import Abandoned, Copied, Ledger, PinTable, Report, Result
-from tests.support.ledgers import BLOCKS, HASHES, bad, done, load, make_job, make_ledger, make_rank, store
+from tests.support.ledgers import BLOCKS, HASHES, bad, done, load, make_job, make_ledger, make_rank, queue, store
 
 
 @dataclass(frozen=True)
@@ -190,7 +190,7 @@ RANK = {
 def test_a_rank_refuses(case):
     rank = make_rank(1, running=True)
     rank.drop(make_job(2))
-    rank.accept(make_job(4))
+    queue(rank, make_job(4))
     RANK[case].check(rank)
 
 

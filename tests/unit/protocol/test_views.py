@@ -1,7 +1,7 @@
 """`view()` of both ledgers: the whole state in the model's words, and nothing that changes with the ledger later."""
 
 from kvledger.protocol import Copied, Kind, LedgerView, Life, Load, OpenJobView, RankView, Report, Result, TrackerView
-from tests.support.ledgers import HASHES, OTHER, bad, done, load, make_job, make_ledger, make_rank, store
+from tests.support.ledgers import HASHES, OTHER, bad, done, load, make_job, make_ledger, make_rank, queue, store
 
 
 def test_of_a_fresh_ledger_holds_nothing():
@@ -70,7 +70,7 @@ def test_does_not_change_with_the_ledger():
 
 def test_of_a_rank_holds_the_lives_of_its_jobs_and_what_is_not_handed_out():
     rank = make_rank(1, 2, 6, running=True)
-    rank.accept(make_job(3))
+    queue(rank, make_job(3))
     rank.copied(6)
     for job_id in (4, 5):
         rank.drop(make_job(job_id))

@@ -9,6 +9,7 @@ from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.runtime import background
 from kvledger.runtime.background import WorkerThread
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
+from tests.support.ledgers import queue
 
 BOUND_S = 30.0
 
@@ -48,7 +49,7 @@ class Owner:
         self.heard.release()
 
     def do(self, job_id: int) -> Result:
-        self.ledger.accept(Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(1,), hashes=(b"h",)))
+        queue(self.ledger, Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(1,), hashes=(b"h",)))
         assert self.ledger.wait_idle(BOUND_S)
         return self.ledger.take_reports()[0].result
 

@@ -46,7 +46,7 @@ def is_cached(core, block):
 def test_a_save_starts_only_after_the_output_of_its_own_step(core):
     core.schedule()
     (job,) = core.schedule(core.add(), 6)
-    assert core.last_plan.holds_stores
+    assert not core.last_plan.confirmed
     verdicts = []
     for _ in range(3):
         core.side.step_ended(core.in_flight.pop(0))

@@ -23,7 +23,7 @@ from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.threads.base import TransferThreads
 from tests.support.clock import FakeClock
-from tests.support.ledgers import make_job
+from tests.support.ledgers import make_job, queue
 
 SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB", "transfer_timeout_s": 10}, {})
 DIRECT = replace(SETTINGS, transfer_mode="direct")
@@ -108,7 +108,7 @@ class Rank:
     def start(self, kind: Kind, blocks: tuple[int, ...], job_id: int = 1, **fields: Any) -> Job:
         """A running job. A block's name is its number."""
         job = make_job(job_id, kind, block_ids=blocks, hashes=tuple(bytes([b]) for b in blocks), epoch="e", **fields)
-        self.ledger.accept(job)
+        queue(self.ledger, job)
         self.ledger.next_job(kind, lambda: False)
         return job
 

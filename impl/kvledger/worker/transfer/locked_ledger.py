@@ -21,9 +21,9 @@ class LockedRankLedger:
         self._guarded: dict[int, int] = {}
         """For each thread in a guarded stage, its job."""
 
-    def accept(self, job: Job, *, holds_stores: bool = False) -> None:
+    def accept(self, job: Job) -> None:
         with self._changed:
-            self._ledger.accept(job, holds_stores=holds_stores)
+            self._ledger.accept(job)
             if self._ledger.is_open(job.job_id):
                 self._queued[job.kind].notify_all()
 

@@ -13,7 +13,7 @@ from kvledger.errors import ProtocolError
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from tests.support.clock import FakeClock
-from tests.support.ledgers import make_job, make_rank
+from tests.support.ledgers import make_job, make_rank, queue
 from tests.support.limits import HANG_S
 
 
@@ -41,7 +41,7 @@ def test_an_ended_quarantine_is_not_taken_for_a_call_that_is_stuck():
     clock = FakeClock()
     ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=clock)
     for job_id in (1, 2):
-        ledger.accept(Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(4,), hashes=(b"h",)))
+        queue(ledger, Job(job_id=job_id, kind=Kind.STORE, generation=1, block_ids=(4,), hashes=(b"h",)))
         ledger.next_job(Kind.STORE, lambda: False)
     assert ledger.quarantine(1, (0,))
     clock.now = 10.0
@@ -55,7 +55,7 @@ def test_what_ends_a_job_reaches_the_ledger():
     ledger = LockedRankLedger(RankLedger(rank=0, stuck_after_s=10, quarantine_s=10), clock=clock)
     jobs = [Job(job_id=n, kind=Kind.STORE, generation=1, block_ids=(4, 5), hashes=(b"h", b"i")) for n in range(1, 7)]
     for job in jobs[:5]:
-        ledger.accept(job)
+        queue(ledger, job)
     for _ in range(2):
         ledger.next_job(Kind.STORE, lambda: False)
     assert ledger.copied(1)
@@ -179,7 +179,7 @@ def test_store_jobs_do_not_wake_a_thread_that_waits_for_loads():
     with ThreadPoolExecutor() as pool:
         load = pool.submit(ledger.next_job, Kind.LOAD, lambda: next(looks) > jobs / 4)
         for job_id in range(1, jobs):
-            ledger.accept(make_job(job_id))
+            queue(ledger, make_job(job_id))
             ledger.next_job(Kind.STORE, lambda: False)
             ledger.copied(job_id)
             ledger.finish(job_id, Result.DONE, ())
@@ -192,9 +192,7 @@ def test_a_held_store_wakes_the_store_thread_only_with_its_confirmation():
     ledger = LockedRankLedger(make_rank())
     with mock.patch.object(ledger._queued[Kind.STORE], "notify_all") as wake:
         for job_id in (1, 2):
-            ledger.accept(make_job(job_id), holds_stores=True)
+            ledger.accept(make_job(job_id))
         assert (ledger.apply_verdicts((), [1]), wake.call_count) == ([make_job(1)], 0)
         assert (ledger.apply_verdicts([2], ()), wake.call_count) == ([], 1)
-        ledger.accept(make_job(3))
-        assert wake.call_count == 2
     assert ledger.start(Kind.STORE) == make_job(2)
