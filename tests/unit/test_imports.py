@@ -96,6 +96,36 @@ def test_no_module_imports_itself_by_way_of_others() -> None:
     assert cycles({"a": {"b"}, "b": {"a"}, "c": {"a"}, "d": set()}) == {"a", "b", "c"}
 
 
+def every_import(files: dict[str, str]) -> dict[str, set[str]]:
+    """For the source of each module, the modules that it imports: at its top, in a function, or only for types."""
+    graph: dict[str, set[str]] = {name: set() for name in files}
+    for name, source in files.items():
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                graph[name] |= {alias.name for alias in node.names}
+            elif isinstance(node, ast.ImportFrom):
+                wanted = (f"{node.module}.{alias.name}" for alias in node.names)
+                graph[name] |= {module if module in files else str(node.module) for module in wanted}
+    return graph
+
+
+def test_no_late_import_closes_a_cycle_in_the_package() -> None:
+    files = {}
+    for path in PACKAGE.rglob("*.py"):
+        name = ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts)
+        files[name.removesuffix(".__init__")] = path.read_text(encoding="utf-8")
+    graph = every_import(files)
+    assert "kvledger.protocol.ledger" in graph["kvledger.protocol"]
+    assert cycles(graph) == set()
+
+
+@pytest.mark.parametrize(
+    "late", ["def f(): import p.a", "def f(): from p import a", "if TYPE_CHECKING: from p.a import A"]
+)
+def test_the_check_sees_a_cycle_through_a_late_import(late: str) -> None:
+    assert cycles(every_import({"p": "", "p.a": "from p.b import B", "p.b": late})) == {"p.a", "p.b"}
+
+
 @pytest.mark.parametrize(
     ("house", "never"),
     [
