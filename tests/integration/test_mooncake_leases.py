@@ -13,6 +13,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.observe.meter import Meter
 from kvledger.runtime.clock import real_time
 from kvledger.scheduler.lookup.questions import Lookup, MakeLookup, WholeLookup
 from kvledger.scheduler.lookup.rechecks import Rechecks
@@ -45,7 +46,7 @@ class World:
             local_store_runs=store.alive,
         )
         self.service = LookupService(
-            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=HANG_S, health=health
+            client=self.client, keys=keys, shards=2, chunk_blocks=8, timeout_s=HANG_S, health=health, meter=Meter()
         )
 
     def put(self, names: Sequence[bytes], *, of: int = 0, old: bool = False) -> set[str]:

@@ -224,9 +224,7 @@ class Ledger:
         self._admit(job, request_id, (), now)
         return job
 
-    def offer(
-        self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float, keep: bool = False
-    ) -> Emission:
+    def offer(self, request_id: str, storable: int, limit: int, read: ReadBlocks, *, now: float) -> Emission:
         """Offer a request's new blocks for saving, and run `EmitStore` if there is work.
 
         The first `storable` blocks are complete after this step, and the request may save `limit` blocks in all. `read`
@@ -240,7 +238,7 @@ class Ledger:
         if blocks is None:
             return Emission(through=True)
         table, names = blocks
-        job = self.emit_store(request_id, storable, table, names, now=now, keep=keep)
+        job = self.emit_store(request_id, storable, table, names, now=now)
         changed = tracker.frontier != frontier or tracker.retry.keys() != retry.keys()
         indices = () if job is None else self._open[job.job_id].indices
         return Emission(self.is_through(request_id, limit), changed, job, indices, table)
@@ -284,7 +282,6 @@ class Ledger:
         hashes: Sequence[bytes],
         *,
         now: float,
-        keep: bool = False,
     ) -> Job | None:
         """`EmitStore`: pin the complete blocks that need a save, within the budget, and return their job. None if there are none.
 
@@ -308,7 +305,7 @@ class Ledger:
         chosen, blocks, names = self._selection.choose(tracker, storable, block_ids, hashes, now)
         if not chosen:
             return None
-        job = self._make_job(Kind.STORE, tracker, blocks, names, keep=keep)
+        job = self._make_job(Kind.STORE, tracker, blocks, names)
         self._pins.pin(job.job_id, job.block_ids)
         self._selection.storing.update(job.hashes)
         self._admit(job, request_id, chosen, now)

@@ -338,10 +338,3 @@ def test_a_ledger_for_a_large_cache_remembers_more_hashes(monkeypatch):
     for blocks in (2, 4):
         settle(ledger, done(store(ledger, "r", blocks)))
     assert ledger.known_among(HASHES) == HASHES[:4]
-
-
-@pytest.mark.parametrize(("given", "keep"), [({}, False), ({"keep": True}, True)])
-def test_a_store_is_kept_only_if_the_caller_says_so(given, keep):
-    emitted = make_ledger("a").emit_store("a", 2, BLOCKS, HASHES, now=0.0, **given)
-    offered = make_ledger("a").offer("a", 2, 2, lambda _: (BLOCKS, HASHES), now=0.0, **given).job
-    assert (emitted.keep, offered.keep) == (keep, keep)

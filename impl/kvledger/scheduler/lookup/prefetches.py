@@ -33,7 +33,7 @@ class WaitingHits:
     already loading the block with this name.
     """
 
-    def __init__(self, is_loading: Callable[[bytes], bool], most_blocks: int = 0) -> None:
+    def __init__(self, is_loading: Callable[[bytes], bool], most_blocks: int) -> None:
         self.most_blocks = most_blocks
         """The budget. With 0, nothing is prefetched."""
         self._is_loading = is_loading

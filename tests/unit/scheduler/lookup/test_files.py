@@ -6,6 +6,7 @@ import time
 import pytest
 
 from kvledger.mooncake.codes import Code
+from kvledger.observe.meter import Meter
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.scheduler.lookup.service import LookupService
@@ -41,7 +42,14 @@ def service(store, folder):
     health = Health(Faults("lookups"), failures=3, pause_s=60.0)
     tiers = [for_lookups(folder, health.faults, 4.0)]
     made = LookupService(
-        client=store, keys=KEYS, shards=SHARDS, chunk_blocks=256, timeout_s=4.0, health=health, tiers=tiers
+        client=store,
+        keys=KEYS,
+        shards=SHARDS,
+        chunk_blocks=256,
+        timeout_s=4.0,
+        health=health,
+        tiers=tiers,
+        meter=Meter(),
     )
     yield made
     store.gate.open()

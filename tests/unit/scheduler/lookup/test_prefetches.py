@@ -29,8 +29,7 @@ def answer(letters: str, epoch="later", **places: Place):
 
 class Queue(WaitingHits):
     def __init__(self, budget=100, loading=""):
-        super().__init__(names(loading).__contains__)
-        self.most_blocks = budget
+        super().__init__(names(loading).__contains__, budget)
         self._arrivals = itertools.count()
         self._known: dict[int, Use] = {}
 

@@ -36,7 +36,9 @@ class FolderRank(TwoLayerRank):
         self.context = replace(self.context, tiers=[tier] if with_folder else [], slot_timeout_s=HANG_S)
         self.context.store.calls.meter.on = True
         self.cache.zero_()
-        self.threads = StagedThreads(SETTINGS, self.context, lambda _: PASSED, 2)
+        self.threads = StagedThreads(
+            SETTINGS, self.context, lambda _: PASSED, 2, saves=True, tier_bytes=0, is_loading=lambda: False
+        )
         self.threads.start(1)
 
     def close(self):

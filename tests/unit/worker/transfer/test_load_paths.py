@@ -60,7 +60,7 @@ class Loader(TwoLayerRank):
 
     def load(self) -> list[Any]:
         job = self.start(Kind.LOAD, tuple(self.fates), forms=(self.form,) * len(self.fates))
-        StagedLoad(self.context, self.staging).run(job, PASSED)
+        StagedLoad(self.context, self.staging, self.staging.batch_objects).run(job, PASSED)
         return self.reports()
 
 
@@ -125,7 +125,7 @@ def test_a_hit_in_shared_memory_asks_the_master_once_and_needs_slots_only_withou
     calls, taken = before(rank, "locate", lambda: None), before(rank.staging, "take", lambda: None)
     job = rank.start(Kind.LOAD, tuple(rank.fates))
     rank.context.shared.locations.open(job)
-    StagedLoad(rank.context, rank.staging).run(job, PASSED)
+    StagedLoad(rank.context, rank.staging, rank.staging.batch_objects).run(job, PASSED)
     assert (rank.reports(), rank.calls(), len(calls), len(taken)) == ([(Result.DONE, ())], [], 1, slots)
 
 
@@ -161,13 +161,13 @@ def test_the_size_of_another_engines_object_is_known(form):
 @pytest.mark.parametrize(("rows", "most"), [(4, 1), (34, 6), (3000, 512)])
 def test_a_long_batch_leaves_rows_for_three_other_long_batches_and_for_short_hits(rows, most):
     staging = StagingArea(total_bytes=rows, batch_bytes=1, object_bytes=1, pin_memory=False, quarantine_s=1.0)
-    assert StagedLoad(TwoLayerRank("loop").context, staging).long_batch == most
+    assert StagedLoad(TwoLayerRank("loop").context, staging, staging.batch_objects).long_batch == most
 
 
 @pytest.mark.parametrize(("long_batch", "sizes"), [(1, [4, 3]), (6, [6, 1])])
 def test_beside_a_gpu_a_copy_out_of_shared_memory_may_take_most_rows_because_it_cannot_hang(long_batch, sizes):
     rank = Loader("loop as beside a GPU", OWN, dict.fromkeys(range(1, 8), "shared"))
-    load = StagedLoad(rank.context, rank.staging)
+    load = StagedLoad(rank.context, rank.staging, rank.staging.batch_objects)
     load.long_batch = long_batch
     with mock.patch.object(rank.layout, "scatter", wraps=rank.layout.scatter) as scatter:
         load.run(rank.start(Kind.LOAD, tuple(rank.fates)), PASSED)
@@ -178,7 +178,9 @@ def test_beside_a_gpu_a_copy_out_of_shared_memory_may_take_most_rows_because_it_
 def test_a_form_that_shared_memory_lacks_does_not_keep_the_other_forms_from_shared_memory():
     rank = Loader("loop", Form(COMPRESSED), {2: "shared"})
     rank.backend.objects |= stored(1)
-    StagedLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, (1, 2), forms=(OWN, rank.form)), PASSED)
+    StagedLoad(rank.context, rank.staging, rank.staging.batch_objects).run(
+        rank.start(Kind.LOAD, (1, 2), forms=(OWN, rank.form)), PASSED
+    )
     assert (rank.loaded(), rank.calls()) == ({1, 2}, [("get", [1])])
 
 
@@ -189,5 +191,5 @@ def test_one_call_to_the_master_locates_the_objects_of_all_waiting_loads():
     for job in jobs:
         rank.context.shared.locations.open(job)
     for job in jobs:
-        StagedLoad(rank.context, rank.staging).run(job, PASSED)
+        StagedLoad(rank.context, rank.staging, rank.staging.batch_objects).run(job, PASSED)
     assert (rank.loaded(), rank.calls(), len(calls)) == ({1, 2}, [], 1)

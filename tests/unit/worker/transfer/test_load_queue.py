@@ -20,7 +20,7 @@ class Pipeline(Rank):
         super().__init__()
         self.backend.objects = objects(*range(8))
         self.cache.zero_()
-        load = StagedLoad(self.context, self.staging)
+        load = StagedLoad(self.context, self.staging, self.staging.batch_objects)
         self.queue = LoadQueue(load, lambda _: PASSED, threads=threads, batch_bytes=1, below={}, prefetchers={})
 
     def accept(self, job_id, *blocks):

@@ -30,7 +30,8 @@ class Loader(Rank):
         super().__init__(shards=shards, direct=direct)
         self.backend.objects = objects(*BLOCKS, shards=writer)
         self.forms = () if writer == shards else (Form(of=writer),) * len(BLOCKS)
-        self.lane = (DirectLoad if direct else StagedLoad)(self.context, self.staging)
+        parts = self.context, self.staging
+        self.lane = DirectLoad(*parts) if direct else StagedLoad(*parts, self.staging.batch_objects)
 
     def load(self, fence: Fence = PASSED, blocks: tuple[int, ...] = BLOCKS, **fields: Any) -> list[Any]:
         self.cache.zero_()

@@ -18,6 +18,7 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
+from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad, TierLoad
 from kvledger.worker.transfer.load.pieces import Pieces
@@ -115,7 +116,7 @@ def run_load(rank, direct, blocks, order):
     if direct:
         DirectLoad(rank.context, rank.staging).run(rank.start(Kind.LOAD, numbers, forms=forms), PASSED)
         return
-    load = StagedLoad(rank.context, rank.staging)
+    load = StagedLoad(rank.context, rank.staging, rank.staging.batch_objects)
     names = tuple(bytes([number]) for number in numbers)
     (old,) = rank.context.tiers
     prefetcher = Prefetcher(rank.context, old, rank.staging)
@@ -211,7 +212,9 @@ def unpacked(data, size):
 def test_a_mixed_call_of_saves(blocks, number):
     late = []
     rank = saving_rank(blocks, number, late)
-    threads = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1)
+    threads = StagedSave(
+        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1, sealers=Sealers(1, compress=False)
+    )
     jobs = {job: mine for job in (1, 2) if (mine := tuple(b for b in blocks if blocks[b][2] == job))}
     for job_id, mine in jobs.items():
         threads.gather(rank.start(Kind.STORE, mine, job_id), PASSED)

@@ -42,6 +42,7 @@ class SealedRank(TwoLayerRank):
         self.context.store.calls.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
         self.queue = SendQueue(self.clock)
+        sealers = sealers or Sealers(1, compress=False)
         self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, sealers=sealers)
         self.memory: dict[str, Any] = {}
         self.say_once = lambda _: None
@@ -61,7 +62,11 @@ class SealedRank(TwoLayerRank):
     def load(self, folder: DiskTier | None = None) -> list[Any]:
         parts = self.context, self.staging
         tier = folder and for_rank(folder, self.context)
-        load = TierLoad(*parts, tier, Prefetcher(self.context, tier, self.staging)) if tier else StagedLoad(*parts)
+        load = (
+            TierLoad(*parts, tier, Prefetcher(self.context, tier, self.staging))
+            if tier
+            else StagedLoad(*parts, self.staging.batch_objects)
+        )
         load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
         return self.reports()
 

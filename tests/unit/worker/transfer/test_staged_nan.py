@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.protocol import Kind, Result
+from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.objects import RankObjects
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
@@ -26,7 +27,9 @@ class Saver(Rank):
             layer="layer.0",
             rows_with_nan=lambda rows: [at for at, row in enumerate(rows) if row.tobytes().startswith(spoiled)],
         )
-        self.staged = StagedSave(self.context, self.staging, SendQueue(self.clock), refused_retry_s=1.0)
+        self.staged = StagedSave(
+            self.context, self.staging, SendQueue(self.clock), refused_retry_s=1.0, sealers=Sealers(1, compress=False)
+        )
 
     def save(self, blocks, job_id=1, **fields):
         self.staged.gather(self.start(Kind.STORE, blocks, job_id, **fields), PASSED)

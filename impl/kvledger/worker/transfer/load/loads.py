@@ -53,9 +53,9 @@ class StagedLoad(Transfer):
 
     touches_blocks = False
 
-    def __init__(self, context: RankContext, staging: StagingArea, batch_objects: int | None = None) -> None:
+    def __init__(self, context: RankContext, staging: StagingArea, batch_objects: int) -> None:
         super().__init__(context, staging)
-        self.batch_objects = batch_objects or staging.batch_objects
+        self.batch_objects = batch_objects
         self._writer = BlockWriter(context)
         self.long_batch = max(1, min(MOST_ROWS, len(staging) // (LONG_COPIES + 1)))  # short hits get the last share
         self._long_copies = threading.Semaphore(LONG_COPIES)

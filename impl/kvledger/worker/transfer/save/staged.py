@@ -64,11 +64,11 @@ class StagedSave:
         send_queue: SendQueue,
         *,
         refused_retry_s: float,
-        sealers: Sealers | None = None,
+        sealers: Sealers,
         keepers: Sequence[Keeper] = (),
     ) -> None:
         self.keepers = keepers
-        self.sealers = sealers or Sealers(1, compress=False)
+        self.sealers = sealers
         self.context = context
         self.staging = staging
         self.send_queue = send_queue

@@ -48,9 +48,9 @@ class StagedThreads(TransferThreads):
         fence_of: Callable[[int], Fence],
         load_threads: int,
         *,
-        saves: bool = True,
-        tier_bytes: int = 0,
-        is_loading: Callable[[], bool] = lambda: False,
+        saves: bool,
+        tier_bytes: int,
+        is_loading: Callable[[], bool],
     ) -> None:
         """`saves`: whether the engine's role lets it save. `tier_bytes`: memory for the reads of each tier."""
         super().__init__(settings, context, fence_of)
