@@ -17,7 +17,7 @@ from bench.engine import BenchEngine
 from bench.harness import KVLEDGER, Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
 

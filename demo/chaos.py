@@ -83,7 +83,7 @@ class Trouble(threading.Thread):
 def run(driver: Driver, seed: int, seconds: float, requests: int) -> dict[str, Any]:
     """One run's figures, `faults` among them."""
     from harness.cluster import running_cluster  # not before: --help needs no environment
-    from kvledger.local_store.attachment import list_keys
+    from kvledger.mooncake.master_http import list_keys
 
     reference = driver.reference()
     with running_cluster(driver.folder, SEGMENT_BYTES) as cluster:

@@ -8,7 +8,8 @@ from typing import Any
 from demo import report
 from harness.driver import Driver
 from harness.plan import SEGMENT_BYTES
-from kvledger.local_store.attachment import list_keys, running_local_store
+from kvledger.local_store.attachment import running_local_store
+from kvledger.mooncake.master_http import list_keys
 
 
 def run(driver: Driver) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from harness.cluster import running_cluster
 from harness.command import say
 from harness.plan import BLOCK_SIZE
 from harness.serving import NAME, Served, free_port, ledger, running
-from kvledger.local_store.attachment import list_keys, used_bytes
+from kvledger.mooncake.master_http import list_keys, used_bytes
 
 HIT_TOKENS = 4 * BLOCK_SIZE
 OLD_BYTES = 512 << 20

@@ -13,13 +13,13 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import ClientSettings
 
 DRAWN_CALLS = 10_000
 
 
 def connect_slow_store(
-    settings: Settings, *, name: str, faults: Callable[[str], list[Fault]] = lambda _name: [], **sizes: Any
+    settings: ClientSettings, *, name: str, faults: Callable[[str], list[Fault]] = lambda _name: [], **sizes: Any
 ) -> StoreClient:
     """`Parts.connect_store`: a rank waits before each call, as long as the environment says, and has `faults(name)`."""
     client = MooncakeClient.connect(settings, name=name, **sizes)

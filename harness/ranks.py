@@ -12,7 +12,7 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.join import store_health
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.runtime.clock import running_time
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.worker.parts import RankParts
 from kvledger.worker.side import RankSide, StepResults
 
@@ -25,7 +25,7 @@ class BareRank:
 
     def __init__(
         self,
-        settings: Settings,
+        storage: Storage,
         keys: KeySpace,
         client: StoreClient,
         caches: Mapping[str, torch.Tensor],
@@ -34,7 +34,7 @@ class BareRank:
         rank: int = 0,
         **parts: Any,
     ) -> None:
-        self.settings = settings
+        self.settings = storage.settings
         self.keys = keys
         self.client = client
         self.caches = caches
@@ -42,8 +42,8 @@ class BareRank:
         self.bad_blocks: list[int] = []
         """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
         parts["clock"] = parts.get("clock") or running_time
-        parts["health"] = parts.get("health") or store_health(settings, f"rank {rank}", parts["clock"])
-        self.side = RankSide(RankParts(settings=settings, rank=rank, keys=keys, client=client, **parts))
+        parts["health"] = parts.get("health") or store_health(self.settings, f"rank {rank}", parts["clock"])
+        self.side = RankSide(RankParts(storage=storage, rank=rank, keys=keys, client=client, **parts))
         floats = {name: Floats(cache.dtype) for name, cache in caches.items() if cache.is_floating_point()}
         self.side.register({0: caches} if caches else {}, blocks, floats=floats)
 

@@ -4,16 +4,14 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any
 from unittest import mock
 
 import torch
 
 from bench.gpu import PCIE_BYTES_PER_S
-from kvledger.settings.config import Settings
 from kvledger.worker import side  # noqa: F401 - imports all modules of a rank
-from kvledger.worker.memory.budget import beside_gpu
+from kvledger.worker.memory.budget import Budget, beside_gpu
 from kvledger.worker.memory.layout import CacheLayout
 
 SIZES = {"DEVICE_BYTES", "PIECE_BYTES", "BATCH_BYTES", "COPY_BYTES", "BYTES_AT_ONCE"}
@@ -33,11 +31,11 @@ def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
             stack.enter_context(mock.patch.object(module, name, getattr(module, name) // factor))
     scatter = CacheLayout.scatter
 
-    def smaller(*arguments: Any, **options: Any) -> tuple[Settings, int]:
-        real, tier_bytes = beside_gpu(*arguments, **options)
-        staging = int(padding * real.staging_bytes) // factor
-        batch = real.max_batch_bytes // factor
-        return replace(real, staging_bytes=staging, max_batch_bytes=batch), tier_bytes // factor
+    def smaller(*arguments: Any, **options: Any) -> Budget:
+        real = beside_gpu(*arguments, **options)
+        return Budget(
+            int(padding * real.staging_bytes) // factor, real.batch_bytes // factor, real.tier_bytes // factor
+        )
 
     def slower(layout: CacheLayout, block_ids: Sequence[int], rows: torch.Tensor) -> None:
         time.sleep(len(block_ids) * layout.object_bytes * factor * BYTE_S)

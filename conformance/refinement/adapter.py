@@ -27,6 +27,7 @@ from kvledger.scheduler import build
 from kvledger.scheduler.lookup import rechecks
 from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
 from kvledger.scheduler.upkeep import Store
+from kvledger.settings.storage import Storage
 from kvledger.vllm_glue.engine import Engine
 
 
@@ -52,13 +53,19 @@ class LedgerAdapter(Adapter):
 
     def _build_kvledger(self) -> None:
         self.objects = world.Objects(self.ranks)
-        self.pins = TourPins(build.pin_budget(self._settings, self._plan))
+        self.pins = TourPins(build.pin_budget(Storage.at_master(self._settings), self._plan))
         self.ledger = build.make_ledger(self._settings, self._plan, self.pins)
         store = Store(
-            tiers=(), read_space=lambda: None, tells_of_space=False, prefetch_blocks=0, limiting_bytes=0, size=""
+            tiers=(),
+            read_space=lambda: None,
+            tells_of_space=False,
+            prefetch_blocks=0,
+            kept_bytes=0,
+            limiting_bytes=0,
+            size="",
         )
         self.side = SchedulerSide(
-            settings=SchedulerSetup(self._settings, Engine(), store),
+            settings=SchedulerSetup(Storage.at_master(self._settings), Engine(), store),
             plan=self._plan,
             keys=KEYS,
             ledger=self.ledger,

@@ -5,7 +5,6 @@ from dataclasses import dataclass
 
 import torch
 
-from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.join import ConnectStore
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.scheduler.side import SchedulerSide
@@ -26,5 +25,3 @@ class Parts:
     scheduler_side: type[SchedulerSide] = SchedulerSide
     self_tests: bool = True
     """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
-    local_store: LocalStore | None = None
-    """The attachment, if the engine uses the local store."""

@@ -133,7 +133,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
 
         vLLM would then ask for hits behind its attention blocks only, so a stored state within them could not be loaded.
         """
-        return not self._sides.settings.enable_lookup
+        return not self._sides.loads
 
     @classmethod
     def only_restores_canonical_kv(cls, kv_transfer_config: "KVTransferConfig") -> bool:
@@ -148,7 +148,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     def kv_cache_access(cls, kv_transfer_config: "KVTransferConfig") -> Any:
         """Direct transfers register the KV cache, so vLLM must allocate each of its segments in one piece."""
         settings = settings_here(kv_transfer_config.kv_connector_extra_config, os.environ)
-        return compat.cache_access(registers=settings.is_direct)
+        return compat.cache_access(registers=settings.asks_for_direct)
 
     @classmethod
     def supports_sleep_mode(cls, kv_transfer_config: "KVTransferConfig") -> bool:

@@ -40,7 +40,7 @@ def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", con
     if vllm_config.model_config.is_encoder_decoder and not is_child:
         return  # this engine builds no connector
     if is_child and not any(token_data_features(vllm_config)):  # with such a feature, the engine loads nothing
-        check_transfer_config(vars(vllm_config.kv_transfer_config), settings, vllm.__version__)
+        check_transfer_config(vars(vllm_config.kv_transfer_config), vllm.__version__, loads=settings.enable_lookup)
     if not is_idle:
         check_hits_are_right(vllm_config)
     if _ranks_are_like_this_process(vllm_config):
@@ -56,15 +56,14 @@ def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", con
 
 def _check_transfers(vllm_config: "VllmConfig", connector: Any, settings: Settings, *, is_idle: bool) -> None:
     # An engine that inherits the local store's disk tier is staged, and only that store knows whether it has one.
-    is_surely_direct = settings.is_direct and not (settings.uses_local_store and settings.inherit_disk_dir)
-    if is_surely_direct:
-        check_sleep_mode(settings, vllm_config, tells=compat.tells_of_sleep())
+    is_surely_direct = settings.asks_for_direct and not (settings.uses_local_store and settings.inherit_disk_dir)
+    check_sleep_mode(vllm_config, is_direct=is_surely_direct, tells=compat.tells_of_sleep())
     if not _ranks_are_like_this_process(vllm_config):
         return
     if _surely_sets_up_mooncake(connector, settings):
         check_protocol(settings.protocol, installed_distribution())
         if not settings.device_name_per_gpu:  # otherwise each rank chooses its devices
-            check_transport(settings, os.environ)
+            check_transport(settings, settings.device_name, os.environ)
     if is_surely_direct and not is_idle and is_inherited(connector, "register_kv_caches"):
         device_type = vllm_config.device_config.device_type
         check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)

@@ -4,7 +4,6 @@
 what they have found, and decides for the whole engine: which namespace it has, or that it serves without the store.
 """
 
-import dataclasses
 import gc
 import itertools
 import logging
@@ -12,7 +11,6 @@ import os
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -24,7 +22,7 @@ from kvledger.cache.floats import plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import give_up_sharing, share_heads
-from kvledger.cache.token_data import without_unsafe_loads
+from kvledger.cache.token_data import allows_loads
 from kvledger.errors import UnsupportedError
 from kvledger.identity.agreement import agreed_facts
 from kvledger.identity.foreign_code import code_facts
@@ -47,11 +45,10 @@ from kvledger.runtime.clock import running_time
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
-from kvledger.settings.config import Settings
-from kvledger.settings.paths import folder_path
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
+from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat, reach
 from kvledger.vllm_glue.engine import Engine, Facts
@@ -123,6 +120,7 @@ class Sides:
         self._self_test = Result.DONE
         self._idle_reports: IdleReports | None = None
         self._parts = parts
+        self._connect = parts.connect_store
         self._vllm_config = vllm_config
         self._kv_cache_config = kv_cache_config
         self._is_scheduler = is_scheduler
@@ -156,12 +154,10 @@ class Sides:
     def _read_settings(self) -> None:
         check_vllm(vllm.__version__)
         transfer = self._vllm_config.kv_transfer_config
-        settings = settings_here(transfer.kv_connector_extra_config, os.environ)
+        self.settings = settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._secrets = read_secrets(settings)  # a bad file shall not start a store first
         self._moves_nothing = moves_nothing(settings, transfer)
-        wants_loads = settings.enable_lookup
-        self.settings = settings = without_unsafe_loads(settings, self._vllm_config)
-        self._has_lost_loads = wants_loads and not settings.enable_lookup
+        self.loads = settings.enable_lookup and allows_loads(self._vllm_config)
         self.is_child = self._check_outer_config()
         if self._is_scheduler:
             for line in settings.given():
@@ -175,26 +171,27 @@ class Sides:
 
         Most obstacles show before the store is needed, so an engine with an obstacle usually starts no local store.
         """
-        vllm_config, given = self._vllm_config, self.settings
-        check_store_is_here(vllm_config.kv_transfer_config.kv_connector_extra_config, given)
+        vllm_config, settings = self._vllm_config, self.settings
+        check_store_is_here(vllm_config.kv_transfer_config.kv_connector_extra_config, settings)
         if self._moves_nothing:
             self._plan = plan_nothing(vllm_config, self._kv_cache_config)
         else:
             check_hits_are_right(vllm_config)
             self._plan = plan_groups(vllm_config, self._kv_cache_config)
         self._facts = self._find_facts()
-        self._self_test_bytes = batch_bytes(given, self._plan.num_ranks)
-        self._attach(given)
-        check_sleep_mode(self.settings, vllm_config, tells=compat.tells_of_sleep())
+        self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
+        self.storage = self._find_storage()
+        self.joined = Joined(self.storage.master, self.storage.is_local, HostId.here())
+        check_sleep_mode(vllm_config, is_direct=self.storage.is_direct, tells=compat.tells_of_sleep())
         if not self._moves_nothing:
-            self._unshared = self._plan if self.settings.store_copies_once else self._plan.with_replicas(1)
-            self._plan, self._heads = share_heads(self._unshared, vllm_config, self._kv_cache_config, self.settings)
+            self._unshared = self._plan if settings.store_copies_once else self._plan.with_replicas(1)
+            self._plan, self._heads = share_heads(self._unshared, vllm_config, self._kv_cache_config, settings)
             if self._heads is not None and any(heads != self._heads for (heads,) in self._ask_ranks("report_heads")):
                 self._stop_sharing("some ranks have layers whose heads they cannot share")
         self.keys = self._build_keys()
         if self._is_scheduler:
             self.check_ranks(self._ask_ranks("adopt", self._facts, self._heads))
-            self._size_store(given)
+            self._size_store()
             self._build_scheduler()
         else:
             self.rank = self._make_rank()
@@ -213,17 +210,18 @@ class Sides:
         facts = agreed_facts(by_rank, {} if callable(model.hf_overrides) else override_facts(model, self.settings))
         return facts | code_facts(Ranks(self.engine).foreign_code(), self.settings.weights_version)
 
-    def _attach(self, given: Settings) -> None:
-        if given.uses_local_store:  # no store address: the local store, started if nobody has yet
-            self.attachment = ensure_local_store(given)
-            attached = given.attached_to(self.attachment.master_address)
-            self.settings = dataclasses.replace(attached, start_without_store=False)
-            connect = rejoining(self._parts.connect_store, self.attachment, given)
-            self._parts = dataclasses.replace(self._parts, connect_store=connect, local_store=self.attachment)
-        self.settings = with_disks(self.settings, self.attachment)
-        if self._is_scheduler and self.settings.disk_dir and not given.disk_dir:
-            logger.warning(INHERITS, self.settings.disk_dir)
-        self.joined = Joined(self.settings.master_server_address, given.uses_local_store, HostId.here())
+    def _find_storage(self) -> Storage:
+        """Attach to the local store, which is started if nobody has yet, or ask the user's master what it has."""
+        settings = self.settings
+        if not settings.uses_local_store:
+            has_ssd_tier = "disk" in capacities(Storage.at_master(settings))
+            return Storage.at_master(settings, has_ssd_tier=has_ssd_tier, may_load=self.loads)
+        self.attachment = ensure_local_store(settings)
+        self._connect = rejoining(self._connect, self.attachment)
+        storage = self.attachment.storage(settings, may_load=self.loads)
+        if self._is_scheduler and storage.disk_dir and not settings.disk_dir:
+            logger.warning(INHERITS, storage.disk_dir)
+        return storage
 
     # -- the scheduler and its ranks ---------------------------------------
 
@@ -315,7 +313,7 @@ class Sides:
         outer = None if current is None else current.kv_transfer_config
         if outer is None or outer is own:
             return False
-        for warning in check_transfer_config(vars(outer), self.settings, vllm.__version__):
+        for warning in check_transfer_config(vars(outer), vllm.__version__, loads=self.loads):
             logger.warning("kvledger: %s", warning)
         return True
 
@@ -326,60 +324,57 @@ class Sides:
             self._vllm_config,
             self._kv_cache_config,
             self._plan,
-            self.settings,
+            self.storage,
             self._heads,
             of_ranks=self._facts,
             secrets=self._secrets,
         )
 
-    def _size_store(self, given: Settings) -> None:
+    def _size_store(self) -> None:
         """Grow a local store of automatic size to fit this engine.
 
         Only the scheduler does this. It starts last, so the ranks have taken their memory, and the cache has its size.
         """
-        if self.attachment is None or not given.has_auto_size:
-            return
-        self.attachment.grow_towards(wanted_bytes(self._plan), given)
-        sized = dataclasses.replace(given, global_segment_size=self.attachment.segment_bytes)
-        self.settings = dataclasses.replace(self.settings, max_kept_bytes=sized.kept_bytes)
+        if self.attachment is not None and self.settings.has_auto_size:
+            self.attachment.grow_towards(wanted_bytes(self._plan), self.settings)
 
     def _build_scheduler(self) -> None:
         with ExitStack() as if_failed:
             self.scheduler = make_scheduler_side(
                 self._vllm_config,
-                self.settings,
+                self.storage,
                 self._plan,
                 self.keys,
                 engine=self.engine,
                 if_failed=if_failed,
                 side_class=self._parts.scheduler_side,
-                connect=self._parts.connect_store,
+                connect=self._connect,
                 clock=self._parts.clock or running_time,
-                attachment=self._parts.local_store,
+                attachment=self.attachment,
             )
             if_failed.pop_all()
         self._collect_start_problems(self.scheduler)
 
     def _collect_start_problems(self, side: SchedulerSide) -> None:
         # A rank tells of its late join only with its first report. The lookups know of theirs in an idle engine, too.
-        known_better = {state.NOT_JOINED} if self.settings.enable_lookup else set()
+        known_better = {state.NOT_JOINED} if self.loads else set()
         for rank, problems, self_test in self._ask_ranks("after_start"):
             side.heard_problems.last_save = max(side.heard_problems.last_save, self_test)
             side.heard_problems.of_ranks[rank] = problems - known_better
-        if self._has_lost_loads:
+        if self.settings.enable_lookup and not self.loads:
             side.heard_problems.lasting.add(state.LOADS_OFF)
 
     def _make_rank(self) -> RankSide:
         parts = self._parts
         return make_rank_side(
             self._vllm_config,
-            self.settings,
+            self.storage,
             self._plan,
             self.keys,
-            connect=parts.connect_store,
+            connect=self._connect,
             clock=parts.clock,
             record_fence=parts.record_fence,
-            attachment=parts.local_store,
+            attachment=self.attachment,
             self_tests=parts.self_tests,
         )
 
@@ -409,8 +404,8 @@ class Sides:
         side.meter.on = compat.collects_stats(manager)
         if side.meter.on and observer.store is None:
             usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
-            store = watch_store(settings, self.attachment, usages)
-            observer.collect_stats(manager, store, asks_for_disks=settings.has_disks)
+            store = watch_store(self.storage, self.attachment, usages)
+            observer.collect_stats(manager, store, asks_for_disks=self.storage.has_ssd_tier)
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan, local=settings.local_kv_events)
 
@@ -470,17 +465,3 @@ def _server_id(vllm_config: "VllmConfig") -> str:
     engine_id = str(vllm_config.kv_transfer_config.engine_id)
     without_dp_rank = engine_id.partition("_dp")[0]
     return f"{vllm_config.instance_id} {without_dp_rank}"
-
-
-def with_disks(settings: Settings, attachment: LocalStore | None) -> Settings:
-    """Complete the settings with the store's disks. An engine without its own `disk_dir` inherits the local store's disk tier."""
-    if attachment is None:
-        return dataclasses.replace(settings, found_disks="disk" in capacities(settings))
-    info = attachment.info
-    if settings.disk_dir is None:
-        is_same = settings.inherit_disk_dir
-    else:
-        is_same = folder_path(settings.disk_dir).resolve() == Path(info.disk)
-    if info.ssd_tier or not info.disk or not is_same:
-        return dataclasses.replace(settings, found_disks=info.ssd_tier)
-    return dataclasses.replace(settings, disk_dir=info.disk, inherited_disk_size=info.disk_bytes or None)

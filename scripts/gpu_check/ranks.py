@@ -64,11 +64,11 @@ class Rank:
     def __init__(
         self, store: LocalStore, cache: Cache, mode: str, fence: Callable[[torch.device], Fence] = record_fence
     ) -> None:
-        settings = load_settings({"transfer_mode": mode}, {}).attached_to(store.master_address)
+        storage = store.storage(load_settings({"transfer_mode": mode}, {}))
         self.cache = cache
         self.open: dict[int, Job] = {}
-        self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="gpu-check")
-        self._rank = BareRank(settings, KEYS, self._client, cache.layers, len(cache.blocks), record_fence=fence)
+        self._client = MooncakeClient.connect(storage.client(), segment_bytes=0, buffer_bytes=0, name="gpu-check")
+        self._rank = BareRank(storage, KEYS, self._client, cache.layers, len(cache.blocks), record_fence=fence)
         self._side = self._rank.side
 
     def step(self, *jobs: Job, forward: Callable[[], object] = lambda: None) -> list[Job]:

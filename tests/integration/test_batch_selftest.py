@@ -10,7 +10,8 @@ import pytest
 import torch
 
 from kvledger.errors import StoreError
-from kvledger.local_store.attachment import list_keys, running_local_store
+from kvledger.local_store.attachment import running_local_store
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.runtime.times import UNREACHABLE_PEER_S

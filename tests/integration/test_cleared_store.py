@@ -8,7 +8,7 @@ from bench.harness import KVLEDGER
 from bench.scheduler import WithoutModel
 from harness.faults import Fault, Gate
 from kvledger.cli import stored
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.protocol import Kind
 from kvledger_conformance.engine.compat import STATE
 from tests.support.limits import HANG_S

@@ -22,9 +22,10 @@ from kvledger.cli.app import app
 from kvledger.cli.doctor import round_trip
 from kvledger.cli.stored import by_namespace
 from kvledger.keys import KeySpace
-from kvledger.local_store.attachment import list_keys, show_local_store
+from kvledger.local_store.attachment import show_local_store
 from kvledger.local_store.socket_server import FIRST_ENGINE_S
 from kvledger.mooncake.host import addresses
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
 from kvledger.protocol import Kind

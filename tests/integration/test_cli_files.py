@@ -14,7 +14,8 @@ from kvledger.cli import disk_check, doctor
 from kvledger.cli.verify.store import config_for_check
 from kvledger.keys import Heads, KeySpace, parse_key
 from kvledger.local_store import known_folders
-from kvledger.local_store.attachment import list_keys, running_local_store
+from kvledger.local_store.attachment import running_local_store
+from kvledger.mooncake.master_http import list_keys
 from kvledger.plugin import NAME
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here

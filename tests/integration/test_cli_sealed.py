@@ -11,7 +11,8 @@ import pytest
 
 from kvledger.cli import doctor, gauges
 from kvledger.cli.verify.store import Store
-from kvledger.local_store.attachment import list_keys, show_local_store
+from kvledger.local_store.attachment import show_local_store
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
@@ -97,8 +98,7 @@ def test_verify_removes_its_sealed_objects_and_no_others(local, tmp_path):
     with live_engine(local, cache_prefix="check", secret_file=file) as engine:
         engine.serve("a", PROMPT)
     assert set(list_keys(local.metrics_port)) > before
-    settings = load_settings({"secret_file": file}, {}).attached_to(local.master_address)
-    Store(settings, guarded=False).remove("check")
+    Store(local.storage(load_settings({"secret_file": file}, {})), guarded=False).remove("check")
     assert set(list_keys(local.metrics_port)) == before
 
 
@@ -111,5 +111,5 @@ def test_the_doctor_hides_the_cache_prefix_from_the_store(store, tmp_path, monke
 
     monkeypatch.setattr(MooncakeClient, "put", watched)
     extra = {"secret_file": secret_file(tmp_path, 1), "cache_prefix": "customer"}
-    [finding] = doctor.round_trip(load_settings(extra, {}).attached_to(store.master_address))
+    [finding] = doctor.round_trip(load_settings(extra, {"MOONCAKE_MASTER": store.master_address}))
     assert (finding.well, len(seen), "customer" in seen[0]) == (True, 1, False)

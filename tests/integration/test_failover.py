@@ -5,9 +5,9 @@ import pytest
 from kvledger.errors import StoreError
 from kvledger.mooncake import leader
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.loading import load_settings
 from tests.support.etcd import running_etcd
 from tests.support.processes import python
+from tests.support.storage import storage_of
 
 
 @pytest.mark.deep
@@ -21,7 +21,7 @@ def test_answers_go_on_hits_come_back_and_the_oplog_keeps_objects(tmp_path, oplo
 def test_a_start_without_a_leader_ends_with_an_error_that_names_the_cause(tmp_path, monkeypatch):
     monkeypatch.setattr(leader, "ELECTION_S", 0.5)
     with running_etcd(tmp_path) as etcd:
-        settings = load_settings({"master_server_address": f"etcd://{etcd}"}, {})
+        settings = storage_of({"master_server_address": f"etcd://{etcd}"}).client()
         with pytest.raises(StoreError) as caught:
             MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
     assert caught.value.operation == "find leader"

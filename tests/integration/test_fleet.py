@@ -9,6 +9,7 @@ import pytest
 
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from tests.support.pods import Fleet, of_chart, of_compose
 from tests.support.processes import wait_until
 
@@ -82,7 +83,9 @@ def test_the_master_needs_less_than_4_kib_for_an_object(tmp_path):
     with Fleet(of_compose("org/model"), tmp_path) as fleet:
         master = fleet.start("master")
         settings = load_settings({"master_server_address": fleet.local("master:50051")}, {})
-        client = MooncakeClient.connect(settings, segment_bytes=64 << 20, buffer_bytes=0, name="test")
+        client = MooncakeClient.connect(
+            Storage.at_master(settings).client(), segment_bytes=64 << 20, buffer_bytes=0, name="test"
+        )
         fleet.callback(client.close, 5)
         client.register(ctypes.addressof(data), len(data))
         before = resident_bytes(master.pid)

@@ -17,8 +17,9 @@ import torch
 
 from harness.faults import Fault
 from kvledger.keys import KeySpace
-from kvledger.local_store.attachment import running_local_store, used_bytes
+from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.master_http import used_bytes
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.save.staged import PIECE_BYTES
 from tests.support.processes import freeze, frozen, wait_until

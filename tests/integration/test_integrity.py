@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from kvledger.keys import parse_key
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.protocol import Kind, Result
 from tests.support.formats import writing_format_1
 from tests.support.ranks import OBJECT_BYTES, hold, job, same_block

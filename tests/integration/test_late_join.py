@@ -12,11 +12,11 @@ from kvledger.mooncake import join, native, reconnecting
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.selftest import MARK, OBJECT_BYTES
 from kvledger.runtime.background import call_in_thread
-from kvledger.settings.loading import load_settings
 from tests.support import live
 from tests.support.fleets import keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
+from tests.support.storage import storage_of
 
 FAULTS = {
     "refused put": Fault(operation="put", code=int(Code.TENANT_NOT_REGISTERED)),
@@ -149,7 +149,7 @@ def test_the_serving_process_makes_no_set_up_that_mooncake_refuses(store, networ
             given["metadata_server"] = f"http://127.0.0.1:{deaf.getsockname()[1]}/metadata"
         network.is_up = False
         client = join.join_for_engine(
-            native.MooncakeClient.connect, load_settings(given, {}), segment_bytes=0, buffer_bytes=0, name="rank0"
+            native.MooncakeClient.connect, storage_of(given).client(), segment_bytes=0, buffer_bytes=0, name="rank0"
         )
         network.is_up = True
         client.check()

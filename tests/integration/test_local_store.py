@@ -82,7 +82,7 @@ class Exits:
 
 def transfer(store: LocalStore, operation: str, key: str, memory: "ctypes.Array[ctypes.c_char]") -> list[int]:
     """One `put` or `get` by a client of its own."""
-    settings = settings_for(store.directory).attached_to(store.master_address)
+    settings = store.storage(settings_for(store.directory)).client()
     client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="test")
     client.register(ctypes.addressof(memory), len(memory))
     codes: list[int] = getattr(client, operation)([key], [[ctypes.addressof(memory)]], [[len(memory)]])
@@ -312,7 +312,7 @@ from kvledger.settings.loading import load_settings
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 settings = load_settings(values, {{}})
 store = getattr(attachment, sys.argv[2])(settings)
-client = MooncakeClient.connect(settings.attached_to(store.master_address), segment_bytes=0, buffer_bytes=0, name="test")
+client = MooncakeClient.connect(store.storage(settings).client(), segment_bytes=0, buffer_bytes=0, name="test")
 print("health", client.health())
 client.close(5)
 """

@@ -14,8 +14,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogg
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
 from harness.faults import Fault
-from kvledger.local_store.attachment import running_local_store, used_bytes
+from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.master_http import used_bytes
 from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register

@@ -39,7 +39,7 @@ values, keys, size = map(json.loads, sys.argv[1:])
 settings = load_settings(values, {})
 lease = ensure_local_store(settings)
 try:
-    client = MooncakeClient.connect(settings.attached_to(lease.master_address), segment_bytes=0, buffer_bytes=0, name="old")
+    client = MooncakeClient.connect(lease.storage(settings).client(), segment_bytes=0, buffer_bytes=0, name="old")
     for key in keys:
         memory = ctypes.create_string_buffer((key.encode() * size)[:size], size)
         deadline = time.monotonic() + 60  # on a busy host, this store has refused a put for want of room

@@ -10,7 +10,7 @@ import pytest
 from kvledger.keys import KeySpace
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Kind, Result
-from tests.support.ranks import OBJECT_BYTES, Rank, job, make_settings, same_block
+from tests.support.ranks import OBJECT_BYTES, Rank, job, make_storage, same_block
 
 pytestmark = pytest.mark.mooncake_interface
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.mooncake_interface
 def load_after_a_bit_flipped(master: str) -> dict[str, Any]:
     """This process owns the store's memory, so it can change the second of three objects in place."""
     store: Any = SimpleNamespace(master_address=master)
-    memory = MooncakeClient.connect(make_settings(store), segment_bytes=16 << 20, name="memory")
+    memory = MooncakeClient.connect(make_storage(store).client(), segment_bytes=16 << 20, name="memory")
     rank = Rank(store, KeySpace(namespace="ns"), seed=1, transfer_mode="direct")
     rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
     keys = [str(rank.keys.object_key(shard=0, name=n.to_bytes(4, "big"))) for n in range(3)]

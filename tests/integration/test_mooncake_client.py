@@ -13,18 +13,19 @@ import pytest
 
 from harness.faults import Fault, FaultyStore, Gate
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store.attachment import LocalStore, list_keys, running_local_store
+from kvledger.local_store.attachment import LocalStore, running_local_store
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import client as client_module
 from kvledger.mooncake import native_setup
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.addresses import check_master, local_address_towards
 from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.config import Settings
-from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import ClientSettings
 from tests.support.limits import HANG_S
 from tests.support.processes import python
+from tests.support.storage import client_at, storage_of
 
 pytestmark = pytest.mark.mooncake_interface
 
@@ -49,12 +50,12 @@ class Memory:
 
 
 @pytest.fixture(scope="module")
-def settings(store: LocalStore) -> Settings:
-    return load_settings({}, {}).attached_to(store.master_address)
+def settings(store: LocalStore) -> ClientSettings:
+    return client_at(store.master_address)
 
 
 @pytest.fixture(scope="module")
-def shared(settings: Settings) -> Iterator[MooncakeClient]:
+def shared(settings: ClientSettings) -> Iterator[MooncakeClient]:
     connected = connect(settings)
     yield connected
     connected.close(5)
@@ -68,7 +69,7 @@ def memory(shared: MooncakeClient) -> Memory:
 
 
 def connect(
-    settings: Settings, *, segment_bytes: int = 0, name: str = "test", timeout_s: float = 5.0
+    settings: ClientSettings, *, segment_bytes: int = 0, name: str = "test", timeout_s: float = 5.0
 ) -> MooncakeClient:
     return MooncakeClient.connect(
         settings, segment_bytes=segment_bytes, buffer_bytes=0, name=name, connect_timeout_s=timeout_s
@@ -103,7 +104,7 @@ def test_a_mooncake_without_soft_pins_stores_what_was_to_be_kept_and_says_so(set
 def test_a_full_store_refuses_and_says_so(tmp_path: Path) -> None:
     """In a store of its own: above its watermark the master evicts whenever it likes, whoever's objects they are."""
     with running_local_store(tmp_path / "store", 32 * MIB) as own:
-        client = connect(load_settings({}, {}).attached_to(own.master_address), segment_bytes=0)
+        client = connect(client_at(own.master_address), segment_bytes=0)
         memory = Memory(2 * MIB)
         client.register(memory.address, 2 * MIB)
         keys = [f"full{i}" for i in range(40)]
@@ -149,7 +150,7 @@ def test_removing_by_prefix_takes_exactly_the_prefix(shared: MooncakeClient, mem
         shared.remove_by_prefix("")
 
 
-def test_a_preferred_segment_is_passed_on(settings: Settings, store: LocalStore) -> None:
+def test_a_preferred_segment_is_passed_on(settings: ClientSettings, store: LocalStore) -> None:
     connected = connect(external(store.master_address, preferred_segment="here:1"), segment_bytes=MIB * 16)
     try:
         assert connected._placement(["elsewhere:1"], keep=False).preferred_segment == "here:1"
@@ -160,7 +161,7 @@ def test_a_preferred_segment_is_passed_on(settings: Settings, store: LocalStore)
 # -- the end ---------------------------------------------------------------
 
 
-def test_a_closed_client_calls_nothing(settings: Settings, memory: Memory) -> None:
+def test_a_closed_client_calls_nothing(settings: ClientSettings, memory: Memory) -> None:
     client = connect(settings)
     assert client.health() == client_module.HEALTHY
     client.close(5)
@@ -176,7 +177,7 @@ def test_a_closed_client_calls_nothing(settings: Settings, memory: Memory) -> No
     client.close(5)
 
 
-def test_close_waits_for_a_call_in_flight(settings: Settings, memory: Memory) -> None:
+def test_close_waits_for_a_call_in_flight(settings: ClientSettings, memory: Memory) -> None:
     client = connect(settings)
     native = Recorder(client)
     call = threading.Thread(target=lambda: native.answers.extend(client.exists(["a"])))
@@ -195,7 +196,7 @@ def test_close_waits_for_a_call_in_flight(settings: Settings, memory: Memory) ->
 
 
 def test_close_leaves_a_handle_open_whose_call_does_not_return(
-    settings: Settings, caplog: pytest.LogCaptureFixture
+    settings: ClientSettings, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = connect(settings)
     native = Recorder(client)
@@ -235,7 +236,7 @@ class Recorder:
 
 @pytest.mark.parametrize("answer", [[], [0], [0, 0, 0], None, [0, "x"], [0, 1], [0, True], "ab", [0, 1.0]])
 def test_an_answer_that_is_not_one_code_per_key_is_indeterminate(
-    settings: Settings, memory: Memory, answer: object, shared: MooncakeClient
+    settings: ClientSettings, memory: Memory, answer: object, shared: MooncakeClient
 ) -> None:
     real = shared._native
     shared._native = SimpleNamespace(batch_put_from=lambda *_: answer)
@@ -261,10 +262,10 @@ def test_a_library_that_always_answers_malformed_is_told_once_and_counted(shared
 
 CONNECT = """
 import os, signal, sys, threading, time
-from kvledger.settings.loading import load_settings
+from tests.support.storage import client_at
 from kvledger.mooncake import native
 from kvledger.mooncake.native import MooncakeClient
-settings = load_settings({}, {}).attached_to(sys.argv[1])
+settings = client_at(sys.argv[1])
 client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="t")
 native.close_handle = lambda *_: print("Mooncake's close would wait for the master", flush=True)
 def close(timeout_s):
@@ -296,13 +297,13 @@ def test_a_lost_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: 
 # -- starting --------------------------------------------------------------
 
 
-def external(address: str, **extra: Any) -> Settings:
-    return load_settings({"master_server_address": address, "local_hostname": "127.0.0.1", **extra}, {})
+def external(address: str, **extra: Any) -> ClientSettings:
+    return client_at(address, **extra)
 
 
 def test_no_address() -> None:
-    with pytest.raises(StoreError, match="ensure_local_store"):
-        connect(load_settings({}, {}))
+    with pytest.raises(StoreError, match="MOONCAKE_MASTER"):
+        connect(storage_of({}).client())
 
 
 def test_an_address_where_nobody_listens() -> None:
@@ -357,7 +358,7 @@ def test_a_setup_that_mooncake_refuses(store: LocalStore, monkeypatch: pytest.Mo
         connect(external(store.master_address, enable_offload=True), segment_bytes=16 * MIB)
 
 
-def test_a_segment_that_does_not_fit_is_named_with_its_setting(settings: Settings) -> None:
+def test_a_segment_that_does_not_fit_is_named_with_its_setting(settings: ClientSettings) -> None:
     with pytest.raises(StoreError, match="global_segment_size") as caught:
         connect(settings, segment_bytes=1 << 50)
     assert caught.value.code == Code.INVALID_PARAMS
@@ -372,7 +373,7 @@ def test_a_start_shows_nothing_of_mooncakes_unless_asked_to(store, variables, si
 
 
 def test_the_local_address_is_found_out(store: LocalStore) -> None:
-    connected = connect(load_settings({"master_server_address": store.master_address}, {}))
+    connected = connect(storage_of({"master_server_address": store.master_address}).client())
     try:
         assert connected._native.get_hostname().startswith("127.0.0.1:")
     finally:
@@ -381,7 +382,7 @@ def test_the_local_address_is_found_out(store: LocalStore) -> None:
 
 def test_the_installed_wheel_is_asked_for_the_protocol(store: LocalStore) -> None:
     with pytest.raises(ConfigError, match=r"mooncake-transfer-engine-(non-cuda|cuda13) .* is built without it"):
-        connect(load_settings({"master_server_address": store.master_address, "protocol": "efa"}, {}))
+        connect(storage_of({"master_server_address": store.master_address, "protocol": "efa"}).client())
 
 
 # -- masters behind a locator ----------------------------------------------
@@ -394,7 +395,7 @@ def native_handle(code: int, health: int) -> Mock:
 
 
 def set_up(handle: Mock, address: str, segment_bytes: int = 0, **extra: Any) -> MooncakeClient:
-    settings = load_settings({"master_server_address": address, **extra}, {})
+    settings = storage_of({"master_server_address": address, **extra}).client()
     module = SimpleNamespace(MooncakeDistributedStore=lambda: handle, ReplicateConfig=SimpleNamespace)
     opened = native_setup.set_up(module, settings, "h", segment_bytes, 0, None)
     return MooncakeClient(opened, settings, segment_bytes=segment_bytes, buffer_bytes=0, name="test")
@@ -522,7 +523,7 @@ def test_a_gate_that_nobody_opens_gives_up(shared: MooncakeClient) -> None:
         faulty.exists(["a"])
 
 
-def test_a_delay_is_loud_and_ends_with_close(settings: Settings, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_delay_is_loud_and_ends_with_close(settings: ClientSettings, caplog: pytest.LogCaptureFixture) -> None:
     faulty = FaultyStore(connect(settings), delay_s=3600.0)
     assert "STORE FAULTS ARE ON" in caplog.text
     answers: list[int] = []

@@ -101,7 +101,7 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its
     assert second.info.ssd_tier
     with live_engine(second, around=on_embedded(tmp_path / "store")) as warm:
         assert warm.serve("warm", PROMPT) == 16
-        assert warm.ranks[0].connector.rank_side._settings.rank_buffer_bytes, "other tensor parallel sizes need it"
+        assert warm.ranks[0].connector.rank_side.parts.storage.rank_buffer_bytes, "other tensor parallel sizes need it"
         warm.assert_outputs()
 
 
@@ -270,10 +270,8 @@ def test_a_quick_restart_under_the_same_master_keeps_the_objects(tmp_path, end, 
             wait_until(lambda: read_space(settings["master_http"]).used.get("disk") == len(SOME) * objects.size)
             getattr(first, end)()
             first.wait(HANG_S)
-        old_spelling = {"ssd_tier_dir": None, "disk_dir": settings["ssd_tier_dir"]}
-        with store_service(tmp_path / "second.log", **settings | old_spelling | changes):
+        with store_service(tmp_path / "second.log", **settings | changes):
             assert objects.right(SOME) == SOME
-        assert (tmp_path / "second.log").read_text().count("is now called ssd_tier_dir") == 1
         if (
             end == "terminate" or changes
         ):  # else a master that is asked may have forgotten the owner during a slow start

@@ -33,9 +33,9 @@ class World:
     """A lookup service for two shards on the local store."""
 
     def __init__(self, store, keys: KeySpace) -> None:
-        settings = load_settings({}, {}).attached_to(store.master_address)
+        settings = store.storage(load_settings({}, {})).client()
         self.keys, self.stored = keys, list[str]()
-        health = store_health(settings, "lookups")
+        health = store_health(settings.written, "lookups")
         self.client = join_for_engine(
             MooncakeClient.connect,
             settings,

@@ -27,7 +27,7 @@ from kvledger.mooncake.selftest import self_test
 settings = load_settings({"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": 16 << 20}, {})
 store = ensure_local_store(settings)
 try:
-    client = MooncakeClient.connect(settings.attached_to(store.master_address), segment_bytes=0, buffer_bytes=0, name="test")
+    client = MooncakeClient.connect(store.storage(settings).client(), segment_bytes=0, buffer_bytes=0, name="test")
     kept = self_test(client, KeySpace(namespace="test", cache_prefix=""))
     client.close(5.0)
 finally:
@@ -39,8 +39,10 @@ PROBE = """
 import sys
 from kvledger.settings.loading import load_settings
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.settings.storage import Storage
 
-client = MooncakeClient.connect(load_settings({}, {}).attached_to(sys.argv[1]), segment_bytes=0, buffer_bytes=0, name="test")
+storage = Storage.at_master(load_settings({"master_server_address": sys.argv[1]}, {}))
+client = MooncakeClient.connect(storage.client(), segment_bytes=0, buffer_bytes=0, name="test")
 print(client.can_probe(), *client.probe(["missing"]), client.can_probe())
 client.close(5.0)
 """

@@ -1,6 +1,5 @@
 """An engine stops and the next one starts: with default settings it finds what is stored, however long its start takes."""
 
-import dataclasses
 from pathlib import Path
 
 from kvledger.local_store.attachment import ensure_local_store, find_local_store, show_local_store
@@ -17,7 +16,7 @@ def test_the_store_outlives_the_slowest_restart(tmp_path: Path) -> None:
     hits = []
     try:
         for _ in ("first", "next"):
-            look = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
+            look = ensure_local_store(settings, lingers=False)
             with live_engine(look, around=around) as engine:
                 look.release()
                 hits.append(engine.serve("a", PROMPT))

@@ -10,8 +10,8 @@ import pytest
 from kvledger.local_store.master import end_master, start_master
 from kvledger.local_store.owners import Owners
 from kvledger.mooncake.placement import Segment, order_of_owners, read_segments
-from kvledger.settings.loading import load_settings
 from tests.support.live import live_engine
+from tests.support.storage import client_at
 
 SYSTEM = list(range(100, 104))
 CONVERSATIONS = 32
@@ -21,7 +21,7 @@ CONVERSATIONS = 32
 def cluster():
     master, rpc_port, metrics_port = start_master()
     address = f"127.0.0.1:{rpc_port}"
-    owners = Owners(load_settings({}, {}).attached_to(address))
+    owners = Owners(client_at(address))
     try:
         owners.add(64 << 20, 4)
         yield SimpleNamespace(master_address=address, metrics_port=metrics_port, owners=owners.members)

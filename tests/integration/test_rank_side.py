@@ -13,6 +13,7 @@ from kvledger.errors import ConfigError
 from kvledger.protocol import Copied, Kind, Report, Result, StepPlan
 from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
+from kvledger.worker.memory.budget import Budget
 from kvledger.worker.transfer.threads.direct import objects_per_call
 from tests.support.limits import HANG_S
 from tests.support.ranks import BLOCKS, LAYERS, OBJECT_BYTES, Rank, hold, job, same_block
@@ -81,10 +82,11 @@ def test_direct_mode_bounds_segments(make_rank):
 
 
 def test_every_protocol_bounds_segments():
-    limits = {"max_batch_bytes": "64MiB", "max_segments_in_flight": 1536, "master_server_address": "127.0.0.1:1"}
-    assert objects_per_call(load_settings({**limits, "protocol": "tcp"}, {}), 160, 1 << 20) == 4
-    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), 160, 1 << 20) == 4
-    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), 1600, 1 << 20) == 1
+    limits = {"max_segments_in_flight": 1536, "master_server_address": "127.0.0.1:1"}
+    budget = Budget(384 << 20, 64 << 20)
+    assert objects_per_call(load_settings({**limits, "protocol": "tcp"}, {}), budget, 160, 1 << 20) == 4
+    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), budget, 160, 1 << 20) == 4
+    assert objects_per_call(load_settings({**limits, "protocol": "rdma"}, {}), budget, 1600, 1 << 20) == 1
 
 
 def test_staged_mode_bounds_segments(make_rank):

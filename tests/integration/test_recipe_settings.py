@@ -11,6 +11,7 @@ from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
+from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import check_transfer_config
 from kvledger_conformance.engine import compat
 from tests.simulated.published.recipes import STORE_RECIPES
@@ -31,7 +32,7 @@ MASTER = "127.0.0.1:50051"
 
 def warnings_of(config, recipe, folder):
     settings = settings_in(config, recipe.environment(folder, MASTER))
-    return check_transfer_config(config, settings, "0.36.0")
+    return check_transfer_config(config, "0.36.0", loads=settings.enable_lookup)
 
 
 @pytest.mark.parametrize("name", [name for name in STORE_RECIPES if name not in NEED_A_POLICY])
@@ -85,7 +86,7 @@ def test_a_rank_gives_its_memory_to_a_master_without_disks(name, launcher, tmp_p
     on_this_host = {"protocol": "tcp", "device_name": "", "local_buffer_size": "16MB"}
     environment = launcher | recipe.environment(tmp_path, launcher["MOONCAKE_MASTER"], **on_this_host)
     settings = settings_in(recipe.with_connector(NAME), environment)
-    client = MooncakeClient.connect(settings, segment_bytes=16 << 20, name="rank")
+    client = MooncakeClient.connect(Storage.at_master(settings).client(), segment_bytes=16 << 20, name="rank")
     try:
         assert put_bytes(client, ["key"], b"value") == [0]
     finally:

@@ -26,7 +26,7 @@ def await_checks():
 
 @pytest.fixture(scope="module")
 def client(store):
-    with stored.connected(load_settings({}, {}).attached_to(store.info.master_address)) as joined:
+    with stored.connected(store.storage(load_settings({}, {})).client()) as joined:
         yield joined
 
 

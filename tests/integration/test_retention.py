@@ -13,8 +13,8 @@ from vllm.v1.request import Request, RequestStatus
 
 from harness.cluster import running_master
 from harness.faults import Fault
-from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.retention import renewer

@@ -15,7 +15,7 @@ from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.stream import Stream
 from tests.support.clients import connect
 from tests.support.processes import wait_until
-from tests.support.ranks import BLOCKS, SHAPE, job, make_caches, make_settings
+from tests.support.ranks import BLOCKS, SHAPE, job, make_caches, make_storage
 
 TARGET, NOT_STORED = BLOCKS - 1, 99
 
@@ -37,11 +37,11 @@ class WatchedEvent:
 class LateRank(BareRank):
     """A forward fills each of its blocks with the block's number, and that number is also the block's name."""
 
-    def __init__(self, settings, keys):
+    def __init__(self, storage, keys):
         self.stream, self.awaited, self.heard = Stream(), {0}, []
         self._job_ids = itertools.count(1)
-        client, caches = connect(settings, name="late"), make_caches("cpu", None, 1, SHAPE)
-        super().__init__(settings, keys, client, caches, BLOCKS, record_fence=lambda _: Fence(WatchedEvent(self)))
+        client, caches = connect(storage.client(), name="late"), make_caches("cpu", None, 1, SHAPE)
+        super().__init__(storage, keys, client, caches, BLOCKS, record_fence=lambda _: Fence(WatchedEvent(self)))
 
     def play(self, hooks, *, blocks=(), saves=(), load=False, confirms=True, **plan):
         """One step, with a job for each block of `saves`. If it `confirms`, their verdict follows as early as it can."""
@@ -83,7 +83,7 @@ class LateRank(BareRank):
 
 @pytest.fixture(params=["staged", "direct"])
 def rank(request, store, keys):
-    made = LateRank(make_settings(store, transfer_mode=request.param), keys)
+    made = LateRank(make_storage(store, transfer_mode=request.param), keys)
     yield made
     made.stream.run_to(made.stream.launched)
     made.side.close()

@@ -14,7 +14,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
 from harness.cluster import running_cluster
 from kvledger.errors import ConfigError
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.metrics import PREFIX
 from kvledger.secret import Secret
 from kvledger_conformance.engine import oracle

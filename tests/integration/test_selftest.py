@@ -8,11 +8,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from kvledger.local_store.attachment import list_keys
 from kvledger.local_store.master import end_master, master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake import selftest
 from kvledger.mooncake.host.addresses import master_answers
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.selftest import self_test
 from tests.support.hosts import Host, two_hosts, why_not
 from tests.support.limits import HANG_S
@@ -68,10 +68,12 @@ from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake import selftest
+from kvledger.settings.storage import Storage
 
 selftest.DEAD_OWNER_S = 0.0
 settings = load_settings({"master_server_address": sys.argv[1], "mode": "standalone-store"}, {})
-client = MooncakeClient.connect(settings, segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="process")
+storage = Storage.at_master(settings)
+client = MooncakeClient.connect(storage.client(), segment_bytes=int(sys.argv[2]), buffer_bytes=0, name="process")
 if not client._segment_bytes:
     selftest.self_test(client, KeySpace(namespace="ns"))
 print("joined", flush=True)

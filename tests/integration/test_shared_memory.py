@@ -57,14 +57,19 @@ class LocalRank(BareRank):
     def __init__(self, folder, *, seed=None, keys=KEYS, rank=0, caches=None, **extra):
         self.own = local_settings(folder, **extra)
         self.attachment = ensure_local_store(self.own)
-        settings = self.own.attached_to(self.attachment.master_address)
-        connect = rejoining(MooncakeClient.connect, self.attachment, self.own)
+        storage = self.attachment.storage(self.own)
+        connect = rejoining(MooncakeClient.connect, self.attachment)
         client = join_for_engine(
-            connect, settings, segment_bytes=0, buffer_bytes=0, name="test", local_store_runs=self.attachment.alive
+            connect,
+            storage.client(),
+            segment_bytes=0,
+            buffer_bytes=0,
+            name="test",
+            local_store_runs=self.attachment.alive,
         )
-        self.shared = share_memory(self.attachment, settings, client, rank)
+        self.shared = share_memory(self.attachment, storage, client, rank)
         caches = caches or ranks.make_caches("cpu", seed, ranks.LAYERS, ranks.SHAPE)
-        super().__init__(settings, keys, client, caches, ranks.BLOCKS, rank=rank, shared=self.shared, load_threads=3)
+        super().__init__(storage, keys, client, caches, ranks.BLOCKS, rank=rank, shared=self.shared, load_threads=3)
         self.side.meter.on = True
         self.ids, self.rank = iter(range(1, 10**6)), rank
 

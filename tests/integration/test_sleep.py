@@ -11,7 +11,6 @@ from vllm.config import KVTransferConfig
 
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import ConfigError, StoreError
-from kvledger.settings.loading import load_settings
 from kvledger.vllm_glue import empty_steps
 from kvledger.vllm_glue.empty_steps import EmptySteps
 from kvledger.worker.build import check_sleep_mode
@@ -112,9 +111,8 @@ def test_vllm_from_0_33_on_hears_that_kvledger_can_sleep():
 )
 def test_direct_transfers_need_a_vllm_that_tells_of_a_sleep(sleeps, mode, tells, refused):
     vllm_config: Any = SimpleNamespace(model_config=SimpleNamespace(enable_sleep_mode=sleeps))
-    settings = load_settings({"transfer_mode": mode}, {})
     if refused:
         with pytest.raises(ConfigError, match=r"transfer_mode = 'direct'.* without --enable-sleep-mode"):
-            check_sleep_mode(settings, vllm_config, tells=tells)
+            check_sleep_mode(vllm_config, is_direct=mode == "direct", tells=tells)
     else:
-        check_sleep_mode(settings, vllm_config, tells=tells)
+        check_sleep_mode(vllm_config, is_direct=mode == "direct", tells=tells)

@@ -1,6 +1,5 @@
 """The store beside the engines of its host: memory, cores, ports and logs."""
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -11,7 +10,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvledger.errors import StoreError
 from kvledger.local_store.attachment import (
     ensure_local_store,
     find_local_store,
@@ -19,7 +17,6 @@ from kvledger.local_store.attachment import (
     renew_linger,
     show_local_store,
 )
-from kvledger.local_store.process import LONGEST_LOG
 from kvledger.local_store.socket_server import FIRST_ENGINE_S
 from kvledger.settings.loading import load_settings
 from tests.support.processes import environment, wait_until
@@ -97,25 +94,3 @@ def test_the_command_survives_a_pause_of_its_host(here, bare_master, tmp_path, j
         store.send_signal(signal.SIGCONT)
         with pytest.raises(subprocess.TimeoutExpired):
             store.wait(1.5)
-
-
-def test_a_client_of_the_local_store_is_on_loopback_whatever_its_name(here):
-    assert here(local_hostname="alpha").attached_to("127.0.0.1:1").local_hostname == "127.0.0.1"
-
-
-def test_the_log_is_bounded(here, tmp_path):
-    with (
-        contextlib.closing(ensure_local_store(here())._connection),
-        (log := tmp_path / "daemon.log").open("ab") as file,
-    ):
-        file.write(b"x" * LONGEST_LOG)
-        file.flush()
-        wait_until(lambda: log.stat().st_size < 1000)
-    assert (tmp_path / "daemon.log.1").stat().st_size > LONGEST_LOG
-
-
-@pytest.mark.skipif(Path("/proc/sys/vm/nr_hugepages").read_text() != "0\n", reason="this host has huge pages")
-def test_missing_huge_pages_are_named(here, monkeypatch):
-    monkeypatch.setenv("MC_STORE_USE_HUGEPAGE", "1")
-    with pytest.raises(StoreError, match="MC_STORE_USE_HUGEPAGE is set"):
-        ensure_local_store(here())

@@ -10,8 +10,8 @@ import pytest
 from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault, Gate
 from kvledger.cli import doctor, stored
-from kvledger.local_store.attachment import list_keys
 from kvledger.mooncake.host.installed import import_store
+from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE

@@ -22,6 +22,7 @@ from tests.support.earlier import run_with
 from tests.support.fleets import HIT, PROMPTS, empty_memory, fleet, keys_in, serve_all
 from tests.support.live import on_embedded
 from tests.support.secret_files import FIRST, write_secrets
+from tests.support.storage import storage_of
 from tests.support.stores import put_bytes
 from tests.support.tenants import MIB, TenantStore, store_with_tenants
 
@@ -147,26 +148,26 @@ def test_a_tenant_hits_its_objects_in_a_local_store_of_0_8(tmp_path, tmp_path_fa
 
 
 def watched(store, tenant_id):
-    watch = watch_store(load_settings(store.values(tenant_id), {}), None)
+    watch = watch_store(storage_of(store.values(tenant_id)), None)
     watch.close()
     return watch
 
 
 @pytest.mark.parametrize(("tenant_id", "quota"), [(ODD, 4 * MIB), ("default", 8 * MIB)])
 def test_the_figures_are_those_of_the_tenants_quota(tenants, tenant_id, quota):
-    settings = load_settings(tenants.values(tenant_id), {})
+    storage = storage_of(tenants.values(tenant_id))
     with tenants.client(tenant_id) as client:
         for number in range(1000):
             put_bytes(client, [f"filler {number}"], bytes(MIB // 2))
-            if (space := space_of(settings, None)).evicted:
+            if (space := space_of(storage, None)).evicted:
                 break
-        room = Store(settings, guarded=True).room()
+        room = Store(storage, guarded=True).room()
         client.remove_by_prefix("filler", force=True)
     assert (space.capacity, space.is_quota) == ({"memory": quota}, True)
     assert quota / 2 < space.used["memory"] <= quota
     assert space.evicted > 0
     assert room < quota / 2
-    idle = space_of(load_settings(tenants.values("idle"), {}), None)
+    idle = space_of(storage_of(tenants.values("idle")), None)
     assert (idle.used, idle.evicted, idle.written) == ({"memory": 0}, 0, 0)
 
 
@@ -180,10 +181,10 @@ def test_each_tenant_has_its_own_label_and_an_unknown_tenant_has_no_figures(tena
 
 
 def test_the_doctor_names_the_quota_and_a_master_that_ignores_the_tenant(tenants, store):
-    assert "of its quota of 1" in tenant_check.describe(load_settings(tenants.values("idle"), {}))
+    assert "of its quota of 1" in tenant_check.describe(storage_of(tenants.values("idle")))
     plain = TenantStore(store.master_address, store.metrics_port)
-    assert "ignores tenant_id" in tenant_check.describe(load_settings(plain.values("idle"), {}))
-    assert tenant_check.describe(load_settings(plain.values(None), {})) == ""
+    assert "ignores tenant_id" in tenant_check.describe(storage_of(plain.values("idle")))
+    assert tenant_check.describe(storage_of(plain.values(None))) == ""
 
 
 def test_the_start_names_the_quota_and_a_master_that_ignores_the_tenant(tenants, store, engines, caplog):
@@ -195,7 +196,7 @@ def test_the_start_names_the_quota_and_a_master_that_ignores_the_tenant(tenants,
         max_blocks_per_request=8,
         shard_bytes=MIB,
     )
-    size = say_store_size(load_settings(tenants.values("team"), {}), plan, None)
+    size = say_store_size(storage_of(tenants.values("team")), plan, None)
     assert size.memory_bytes == 8 * MIB
     assert "in the tenant's quota of 8.0 MiB" in size.text
     assert "raise the quota" in caplog.text

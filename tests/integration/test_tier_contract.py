@@ -20,6 +20,7 @@ from kvledger.tiers.kinds import KINDS, tiers_of
 from tests.support.clients import connect
 from tests.support.database import Database, database_file
 from tests.support.limits import HANG_S
+from tests.support.storage import storage_of
 from tests.support.stores import put_bytes
 from tests.support.volumes import read_only_view
 
@@ -29,7 +30,10 @@ SPACE = KeySpace(namespace="ns", cache_prefix="../a_%.*'é")
 """A cache prefix is users' text. No tier may take it for a path or a pattern."""
 KEYS = SPACE.object_keys(shard=0, names=[bytes([number]) * 8 for number in range(40)])
 A, B, C = KEYS[:3]
-JOIN = partial(connect, name="contract")
+
+
+def join(storage):
+    return connect(storage.client(), name="contract")
 
 
 def content(key, size=100):
@@ -76,7 +80,7 @@ class Place(NamedTuple):
 
 def named_by(settings, fill):
     def make():
-        (tier,) = tiers_of(load_settings(settings, {}), JOIN)
+        (tier,) = tiers_of(storage_of(settings), join)
         return tier
 
     return Place(make, fill, settings)
@@ -96,7 +100,7 @@ def read_only_folder(writable_folder, folder, tmp_path):
 
 @pytest.fixture
 def old_store(store):
-    client = JOIN(load_settings({}, {}).attached_to(store.master_address))
+    client = join(store.storage(load_settings({}, {})))
 
     def fill(objects):
         for key, data in objects.items():
@@ -304,12 +308,12 @@ def check_kinds(request, kinds):
     for case in CASES:
         with contextlib.suppress(pytest.skip.Exception):  # a user without mounts still gets this check
             places.append(request.getfixturevalue(case))
-    settings = [load_settings(place.settings, {}) for place in places if place.settings]
+    storages = [storage_of(place.settings) for place in places if place.settings]
     names = set()
     for number, kind in enumerate(kinds):
-        tiers = [tier for one in settings if (tier := kind(one, JOIN))]
+        tiers = [tier for one in storages if (tier := kind(one, join))]
         assert tiers, f"KINDS[{number}] has no case; add a fixture with its settings, and name that fixture in CASES"
-        assert hasattr(settings[0], tiers[0].setting)
+        assert hasattr(storages[0].settings, tiers[0].setting)
         names.add(tiers[0].name)
     assert len(names) == len(kinds)
 

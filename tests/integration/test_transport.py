@@ -9,7 +9,7 @@ from kvledger.connector import MooncakeLedgerConnector
 from kvledger.errors import StoreError
 from kvledger.mooncake.native import MooncakeClient
 from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store
-from tests.support.ranks import make_settings
+from tests.support.ranks import make_storage
 from tests.unit.refusals import refuses
 
 
@@ -25,7 +25,7 @@ def test_an_engine_without_an_rdma_device_does_not_start(engines):
 
 
 def test_a_memory_owner_without_an_rdma_device_does_not_start(store):
-    settings = dataclasses.replace(make_settings(store), protocol="rdma")
+    settings = make_storage(store, protocol="rdma").client()
     with refuses("protocol", "rdma"):
         MooncakeClient.connect(settings, segment_bytes=16 << 20, buffer_bytes=0, name="owner").close(5.0)
 

@@ -402,7 +402,7 @@ with live_engine(types.SimpleNamespace(master_address=""), connector=Connector, 
     wait_until(lambda: serve_all(engine) == NO_HIT)
     wait_until(lambda: serve_all(engine) == ALL_HIT)
     # An engine with a master runs the installed code in this way before it joins that master late, or again.
-    try_set_up(settings.attached_to(find_local_store(settings).master_address))
+    try_set_up(find_local_store(settings).storage(settings).client())
 """
 
 

@@ -75,6 +75,6 @@ def test_a_temporary_store_is_not_the_users_local_store_and_ends_after_an_error(
     environ = {"KVLEDGER_EMBEDDED_DIR": str(store.directory), "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
     with contextlib.suppress(NotChecked), store_of_check(environ, tmp_path) as (temporary, settings):
         raise NotChecked("the engine ended")
-    assert temporary.settings.master_server_address != store.master_address
+    assert temporary.storage.master != store.master_address
     assert find_local_store(settings) is None
     assert store.alive()

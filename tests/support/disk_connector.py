@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.ssd_folder import VARIABLE
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until

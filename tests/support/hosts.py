@@ -77,8 +77,9 @@ from kvledger.settings.loading import load_settings
 from kvledger.keys import KeySpace
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
+from kvledger.settings.storage import Storage
 settings = load_settings({"master_server_address": sys.argv[1], "mode": "standalone-store"}, {})
-client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="await memory")
+client = MooncakeClient.connect(Storage.at_master(settings).client(), segment_bytes=0, buffer_bytes=0, name="await memory")
 deadline = time.monotonic() + 60
 while not self_test(client, KeySpace(namespace="await")):  # asks for two seconds
     if time.monotonic() > deadline:

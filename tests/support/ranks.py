@@ -10,11 +10,11 @@ from harness.faults import Fault, FaultyStore, Gate, Operation
 from harness.ranks import BareRank
 from kvledger.local_store.attachment import LocalStore
 from kvledger.protocol import Job, Kind
-from kvledger.settings.config import Settings
-from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.worker.transfer.threads.base import LOAD_THREADS
 from tests.support.clients import connect
 from tests.support.limits import HANG_S
+from tests.support.storage import storage_of
 
 BLOCKS = 12
 SHAPE = (BLOCKS, 2, 16, 64)
@@ -22,14 +22,14 @@ LAYERS = 5
 OBJECT_BYTES = LAYERS * 2 * 16 * 64 * 4
 
 
-def make_settings(store: LocalStore, protocol: str = "tcp", **extra) -> Settings:
+def make_storage(store: LocalStore, **extra) -> Storage:
     base = {
         "staging_bytes": "1MiB",
         "max_batch_bytes": "256KiB",
         "shutdown_timeout_s": 3.0,
         "quarantine_s": 0.2,
     }
-    return replace(load_settings({**base, **extra}, {}).attached_to(store.master_address), protocol=protocol)
+    return storage_of({"master_server_address": store.master_address, "local_hostname": "127.0.0.1", **base, **extra})
 
 
 def make_caches(device: str, seed: int | None, layers: int, shape: tuple[int, ...]) -> dict[str, torch.Tensor]:
@@ -59,13 +59,13 @@ class Rank(BareRank):
         caches: dict[str, torch.Tensor] | None = None,
         **extra: Any,
     ) -> None:
-        settings = make_settings(store, **extra)
-        over_tcp = replace(settings, protocol="tcp")  # no test host has RDMA
+        storage = make_storage(store, **extra)
+        over_tcp = replace(storage.client(), protocol="tcp")  # no test host has RDMA
         inner = connect(over_tcp, name=f"test{rank}")
         client = FaultyStore(inner, delay_s=delay_s)
         caches = make_caches(device, seed, layers, shape) if caches is None else caches
-        threads = settings.load_threads or LOAD_THREADS
-        super().__init__(settings, keys, client, caches, shape[0], rank=rank, replicas=replicas, load_threads=threads)
+        threads = storage.settings.load_threads or LOAD_THREADS
+        super().__init__(storage, keys, client, caches, shape[0], rank=rank, replicas=replicas, load_threads=threads)
 
 
 def job(job_id: int, kind: Kind, blocks: list[int], names: list[int], **extra) -> Job:

@@ -10,15 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
 from tests.support.processes import environment, wait_until
+from tests.support.storage import client_at
 
 
 def client_of(master_address: str, segment_bytes: int = 0) -> MooncakeClient:
     """A client with default settings, which gives so much memory to the store."""
-    settings = load_settings({}, {}).attached_to(master_address)
-    return MooncakeClient.connect(settings, segment_bytes=segment_bytes, buffer_bytes=0, name="test")
+    return MooncakeClient.connect(client_at(master_address), segment_bytes=segment_bytes, buffer_bytes=0, name="test")
 
 
 def put_bytes(client: Any, keys: list[str], data: bytes) -> list[int]:

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 from kvledger.local_store.master import end_master, start_master
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.loading import load_settings
 from tests.support import clients
+from tests.support.storage import storage_of
 
 MIB = 1 << 20
 
@@ -24,7 +24,7 @@ class TenantStore(NamedTuple):
         return values | {"mode": "standalone-store"} | ({} if tenant_id is None else {"tenant_id": tenant_id})
 
     def client(self, tenant_id: str) -> contextlib.AbstractContextManager[MooncakeClient]:
-        return _closing(clients.connect(load_settings(self.values(tenant_id), {}), name="test"))
+        return _closing(clients.connect(storage_of(self.values(tenant_id)).client(), name="test"))
 
 
 @contextlib.contextmanager
@@ -45,7 +45,7 @@ def store_with_tenants(folder: Path, memory_mib: int, quotas_mib: dict[str, int]
     )
     store = TenantStore(f"127.0.0.1:{rpc_port}", metrics_port)
     try:
-        settings = load_settings(store.values(None), {})
+        settings = storage_of(store.values(None)).client()
         owner = MooncakeClient.connect(settings, segment_bytes=memory_mib * MIB, buffer_bytes=0, name="owner")
         with _closing(owner), clients.shared(store):
             yield store

@@ -21,6 +21,7 @@ from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.selftest import self_test
 from kvledger.protocol import Job, Kind, Prefetches, StepPlan, Use
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers.kinds import disk_tier
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.watched import file_of
@@ -30,7 +31,7 @@ KV_BYTES, CACHE_BLOCKS, ROWS = 256, 64, 16
 """Saves have so many staging rows. The writer of files may borrow five rows, and a copy between the tiers takes two."""
 SETTINGS = replace(
     load_settings({"staging_bytes": 2 * ROWS * mmap.PAGESIZE, "max_batch_bytes": 2 * KV_BYTES}, {}),
-    master_server_address="the simulated master",
+    master_server_address="simulated:1",
     disk_size=1 << 30,
 )
 
@@ -65,7 +66,7 @@ class Tiers:
     def __init__(self, root: Path, objects, client, exits: contextlib.ExitStack, answers=lambda: True):
         self.objects, self.client, self._answers = objects, client, answers
         self.settings = replace(SETTINGS, disk_dir=str(root))
-        self.folder = disk_tier(self.settings)
+        self.folder = disk_tier(Storage.at_master(self.settings))
         stand_ins = {
             "mooncake.native.MooncakeClient.connect": lambda *_, **__: client,
             "mooncake.join.master_answers": lambda *_: answers(),
@@ -131,10 +132,10 @@ class TieredRank(BareRank):
     """Joins its store as a rank of an engine does, so its `client` watches the master. Each job gets new KV blocks."""
 
     def __init__(self, settings, store, clock):
-        health = store_health(settings, "rank 0", clock)
+        storage, health = Storage.at_master(settings), store_health(settings, "rank 0", clock)
         client = join_for_engine(
             lambda *_, **__: store,
-            settings,
+            storage.client(),
             segment_bytes=0,
             buffer_bytes=0,
             name="rank0",
@@ -146,14 +147,14 @@ class TieredRank(BareRank):
         self.blocks = cache.numpy().reshape(CACHE_BLOCKS, KV_BYTES)
         self._job_ids, self._block_ids = itertools.count(1), itertools.count(1)
         super().__init__(
-            settings,
+            storage,
             KEYS,
             client,
             {"layer": cache},
             CACHE_BLOCKS,
             clock=clock,
             health=health,
-            tiers=[disk_tier(settings)],
+            tiers=[disk_tier(storage)],
         )
 
     def _job(self, kind, names, **fields) -> Job:

@@ -45,7 +45,7 @@ def test_the_engines_port_and_times_reach_the_command_and_the_probes():
 def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(default):
     manifests = render({"engines.settings": {"master_server_address": "kv-master:50051 to next-master:50051"}})
     moving = settings(manifests, "engines")
-    assert (moving.old_master_address, moving.master_server_address) == ("kv-master:50051", "next-master:50051")
+    assert (moving.old_master, moving.master) == ("kv-master:50051", "next-master:50051")
     assert all(pod(manifests, role) == pod(default, role) for role in ("master", "owners"))
 
 

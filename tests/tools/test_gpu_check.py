@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import Gpu
 from scripts.gpu_check import copies, decode, fence, pack, ranks, run, unpack

@@ -24,6 +24,7 @@ from kvledger.scheduler.lookup.memory import ask_store
 from kvledger.scheduler.retention.holds import Hold
 from kvledger.scheduler.retention.renewer import LeaseRenewer
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers import old_store
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.kinds import tiers_of
@@ -133,7 +134,12 @@ def test_each_question_of_the_watch_waits_half_of_the_lookups_limit_but_at_least
     given = settings(lookup_timeout_s=lookup_timeout_s, start_without_store=True)
     health = Health(Faults("rank 0"))
     client = join.join_for_engine(
-        lambda *_, **__: MemoryStore(), given, segment_bytes=0, buffer_bytes=0, name="rank0", health=health
+        lambda *_, **__: MemoryStore(),
+        Storage.at_master(given).client(),
+        segment_bytes=0,
+        buffer_bytes=0,
+        name="rank0",
+        health=health,
     )
     client.check()
     for owed in ([], ["a"]):
@@ -147,7 +153,9 @@ def test_each_question_of_the_watch_waits_half_of_the_lookups_limit_but_at_least
 def test_the_old_store_has_its_limits_for_the_start_and_the_watch(limits, master, monkeypatch):
     monkeypatch.setattr(old_store, "master_answers", master.answers)
     given = settings(master_server_address="old:1 to new:1", lookup_timeout_s=8.0, breaker_open_s=7.0)
-    old = watched_module.WatchedTier(*tiers_of(given, lambda _: MemoryStore()), given, Faults("rank 0"), mock.Mock())
+    old = watched_module.WatchedTier(
+        *tiers_of(Storage.at_master(given), lambda _: MemoryStore()), given, Faults("rank 0"), mock.Mock()
+    )
     old.start()
     old._ended = master.ended
     old._watch()

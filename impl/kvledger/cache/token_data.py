@@ -9,8 +9,6 @@ import logging
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from kvledger.settings.config import Settings
-
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
 
@@ -44,14 +42,14 @@ def token_data_features(vllm_config: "VllmConfig") -> Iterator[str]:
                 yield field.name
 
 
-def without_unsafe_loads(settings: Settings, vllm_config: "VllmConfig") -> Settings:
-    """The settings, with lookups off if the engine has such a feature. The engine still stores blocks for other engines."""
+def allows_loads(vllm_config: "VllmConfig") -> bool:
+    """False, with a warning, if the engine has such a feature. The engine still saves blocks for other engines."""
     features = list(token_data_features(vllm_config))
-    if not features or not settings.enable_lookup:
-        return settings
+    if not features:
+        return True
     logger.warning(
         "kvledger: this engine loads nothing, because %s is on. vLLM may then need data for each token that the store does "
         "not have. Switch it off to get hits",
         " and ".join(features),
     )
-    return dataclasses.replace(settings, enable_lookup=False)
+    return False

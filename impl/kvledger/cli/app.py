@@ -229,7 +229,7 @@ def keys(
         memory = None
         if not masters.only_files(settings, master_http, files):
             with masters.noting_failure(files, failures):
-                memory = masters.listing(stack, settings, master_http)
+                memory = masters.listing(masters.find(stack, settings, master_http), master_http)
         files.scan()
         found = files.sizes.keys() | (memory.keys if memory else set())
         spaces, others = stored.by_namespace(found, tenant_tag(settings.tenant_id))
@@ -285,7 +285,7 @@ def _described(
     sampled = list(size_of)[:sample]
     lost = {key for key in sampled if key in files.sizes and files.is_broken(key)}
     if memory is not None and (to_get := {key: in_memory[key] for key in sampled if key in in_memory}):
-        with masters.client(memory.settings, stored.buffer_for(to_get)) as client:
+        with masters.client(memory.storage, stored.buffer_for(to_get)) as client:
             lost.update(stored.read_back(client, to_get))
     return {
         "namespace": space.name,

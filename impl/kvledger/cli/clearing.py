@@ -18,11 +18,11 @@ from kvledger.keys import tag_in, tenant_tag
 from kvledger.local_store import known_folders
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.store_size import capacities
 from kvledger.runtime.times import LEASE_S
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,9 +58,9 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
             typer.confirm(f"remove {what}?", abort=True)
         with files.clearing():
             removed_files = files.remove(namespace)
-            for settings in stores:
-                with masters.noting_failure(files, failures), masters.client(without_transfers(settings)) as client:
-                    listing = next((one for one in listings if one.settings is settings), None)
+            for storage in stores:
+                with masters.noting_failure(files, failures), masters.client(storage, transfers=False) as client:
+                    listing = next((one for one in listings if one.storage is storage), None)
                     if listing is not None and is_blind:
                         removed += _clear_unlisted(client, stored.key_prefixes(namespace, tags), listing, choices)
                     else:
@@ -92,15 +92,15 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
         raise typer.Exit(1)
 
 
-def _mind_other_tenants(stack: contextlib.ExitStack, namespace: str, given: Settings, stores: list[Settings]) -> None:
+def _mind_other_tenants(stack: contextlib.ExitStack, namespace: str, given: Settings, stores: list[Storage]) -> None:
     """A master with tenants lets a client remove only the objects of its own tenant."""
-    for settings in () if given.uses_local_store else stores:
-        tenants = masters.tenants_if_told(settings)
+    for storage in () if given.uses_local_store else stores:
+        tenants = masters.tenants_if_told(storage)
         if tenants is not None and tag_in(namespace):
             raise typer.BadParameter(
                 f"{namespace!r} belongs to another tenant; set KVLEDGER_TENANT_ID to that tenant's tenant_id"
             )
-        if others := masters.other_tenants(settings, tenants):
+        if others := masters.other_tenants(given, tenants):
             stack.callback(error_console.print, f"not final: {others}", style="yellow")
 
 
@@ -116,21 +116,22 @@ def _reach(
     choices: Choices,
     files: stored_files.Files,
     failures: list[StoreError],
-) -> tuple[list[Settings], list[masters.Listing]]:
-    """The settings of each store, and without `force` its keys."""
-    if not choices.force and (given.old_master_address is None) != (choices.old_master_http is None):
+) -> tuple[list[Storage], list[masters.Listing]]:
+    """Each store, and without `force` its keys."""
+    if not choices.force and (given.old_master is None) != (choices.old_master_http is None):
         raise typer.BadParameter("--old-master-http HOST:PORT and a master's address 'OLD to NEW' need each other")
     # The old store comes first, because engines copy its objects to the new store.
-    asked = [(given.of_old_store(), choices.old_master_http)] if given.old_master_address else []
-    if not masters.only_files(given, None if choices.force else choices.master_http, files):
-        asked.append((given, choices.master_http))
+    asked = [(Storage.at_master(given).old_store(), choices.old_master_http)] if given.old_master else []
+    master_http = None if choices.force else choices.master_http
+    if not masters.only_files(given, master_http, files):
+        asked.append((masters.find(stack, given, master_http), master_http))
     if choices.force:
-        return [stack.enter_context(masters.attached(settings)) for settings, _ in asked], []
+        return [storage for storage, _ in asked], []
     listings = []
-    for settings, master_http in asked:
+    for storage, address in asked:
         with masters.noting_failure(files, failures):
-            listings.append(masters.listing(stack, settings, master_http))
-    return [listing.settings for listing in listings], listings
+            listings.append(masters.listing(storage, address))
+    return [listing.storage for listing in listings], listings
 
 
 def _listed(
@@ -145,10 +146,10 @@ def _listed(
     return {*spaces[namespace].keys, *spaces[namespace].notes}
 
 
-def _has_ssd_tier(settings: Settings) -> bool:
+def _has_ssd_tier(storage: Storage) -> bool:
     """The master knows. Without its HTTP port, only the setting tells."""
-    tiers = capacities(settings)
-    return "disk" in tiers if tiers else settings.enable_offload
+    tiers = capacities(storage)
+    return "disk" in tiers if tiers else storage.settings.enable_offload
 
 
 def _say_rest(namespace: str, files: stored_files.Files, removed_files: int, *, has_left: bool, has_tier: bool) -> None:
@@ -176,7 +177,7 @@ def _say_doubts(namespace: str, given: Settings, files: stored_files.Files) -> N
 def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterator[str]:
     """The places that this command cannot check, each with its remedy."""
     unlocked = [tier.place for tier in files.unlocked]
-    if given.old_master_address:
+    if given.old_master:
         unlocked.append("the old store")
     for place in unlocked:
         yield f"{place} has no lock, so an engine may have copied objects meanwhile. Stop the engines, and clear once more"

@@ -48,11 +48,13 @@ from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.loading import load_settings
 from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
+from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import READ_BY_VLLM, check_transfer_config, children_of, expandable_variable
 from kvledger.tiers.disk import place
 
@@ -129,9 +131,9 @@ def examine_storage_node(text: str, environ: Mapping[str, str]) -> Findings:
     yield from _until_wrong(
         [
             lambda: _transport(settings, environ),
-            lambda: _address(settings),
+            lambda: _address(settings, gives_memory=True),
             lambda: mooncake(settings),
-            lambda: round_trip(settings),
+            lambda: round_trip(settings, settings.segment_bytes),
             lambda: eviction(settings),
         ]
     )
@@ -301,14 +303,13 @@ def storage_node_settings(config: dict[str, Any], environ: Mapping[str, str]) ->
         ConfigError: one of them cannot be used.
     """
     settings = settings_in(config, environ)
-    if settings.mode != "standalone-store":  # the engines' setting, on a host that has both
-        return settings
-    return load_settings((ours(config).get(EXTRA_CONFIG) or {}) | {"mode": "embedded"}, environ)
+    check_storage_node(settings)
+    return settings
 
 
 @_check
 def _beside_others(config: dict[str, Any], settings: Settings) -> Findings:
-    for warning in check_transfer_config(config, settings, vllm_version()):
+    for warning in check_transfer_config(config, vllm_version(), loads=settings.enable_lookup):
         yield Finding(True, f"but {warning}")
 
 
@@ -321,7 +322,7 @@ def _expandable_segments(config: dict[str, Any], settings: Settings, environ: Ma
     others = [str(name) for child in children_of(config) if (name := child.get("kv_connector")) != NAME]
     if others and variable == READ_BY_VLLM:
         yield Finding(True, f"but vLLM refuses {' and '.join(others)} beside expandable segments; {remedy}")
-    elif settings.is_direct and settings.protocol != "tcp":
+    elif settings.asks_for_direct and settings.protocol != "tcp":
         yield Finding(
             True,
             f"but on a GPU, direct transfers over {settings.protocol} do not start with expandable segments; set "
@@ -455,7 +456,7 @@ def mooncake(settings: Settings) -> Findings:
 
 
 def _check_device(settings: Settings) -> None:
-    if settings.is_direct and importlib.util.find_spec("torch"):
+    if settings.asks_for_direct and importlib.util.find_spec("torch"):
         import torch
 
         if torch.cuda.is_available():
@@ -471,7 +472,8 @@ def _check_integrity(settings: Settings) -> None:
 
 def host(settings: Settings, environ: Mapping[str, str]) -> Findings:
     """Memory, devices, addresses and folders."""
-    problems = [*memory_fits(settings), *_transport(settings, environ), *_address(settings), *_folders(settings)]
+    address = _address(settings, gives_memory=settings.rank_segment_bytes > 0)
+    problems = [*memory_fits(settings), *_transport(settings, environ), *address, *_folders(settings)]
     yield from problems or [
         Finding(True, "this host has the memory, devices and directories that the settings require")
     ]
@@ -490,14 +492,14 @@ def memory_fits(settings: Settings, ranks: int = 1) -> None:
 @_check
 def _transport(settings: Settings, environ: Mapping[str, str]) -> None:
     of_all_ranks = ",".join(settings.device_name_per_gpu or [settings.device_name])
-    check_transport(dataclasses.replace(settings, device_name=of_all_ranks), environ)
+    check_transport(settings, of_all_ranks, environ)
 
 
 @_check
-def _address(settings: Settings) -> None:
-    """By which other hosts would reach the memory that a rank gives."""
-    if (master := settings.master_server_address) is not None:
-        own_address(settings, master, gives_memory=settings.rank_segment_bytes > 0)
+def _address(settings: Settings, *, gives_memory: bool) -> None:
+    """By which other hosts would reach the memory that a rank or a storage node gives."""
+    if not settings.uses_local_store:
+        own_address(Storage.at_master(settings).client(), gives_memory=gives_memory)
 
 
 def _folders(settings: Settings) -> Findings:
@@ -515,19 +517,20 @@ def _folders(settings: Settings) -> Findings:
 
 
 @_check
-def round_trip(settings: Settings) -> Findings:
-    """Join the store as an engine does, put an object, and get it back."""
+def round_trip(settings: Settings, node_bytes: int = 0) -> Findings:
+    """Join the store as an engine does, put an object, and get it back. `node_bytes` is the memory of a storage node."""
     with contextlib.ExitStack() as stack:
         if settings.uses_local_store:
-            # A check leaves no store behind.
-            attachment = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0), role="check")
+            attachment = ensure_local_store(settings, role="check", lingers=False)
             stack.callback(attachment.release)
-            settings = settings.attached_to(attachment.master_address)
+            storage, own_bytes = attachment.storage(settings), 0
+        else:
+            storage, own_bytes = Storage.at_master(settings), node_bytes or settings.rank_segment_bytes
         # Memory only as a last resort: the master would put other engines' objects there, and they would leave with it.
-        has_room = _tested(settings, 0, needs_room=not settings.rank_segment_bytes)
-        if not has_room and settings.rank_segment_bytes:
-            has_room = _tested(settings, min(settings.rank_segment_bytes, TEST_SEGMENT_BYTES), needs_room=True)
-    where = f"the store at {settings.master_server_address}"
+        has_room = _tested(storage, 0, needs_room=not own_bytes)
+        if not has_room and own_bytes:
+            has_room = _tested(storage, min(own_bytes, TEST_SEGMENT_BYTES), needs_room=True)
+    where = f"the store at {storage.master}"
     if has_room:
         yield Finding(True, f"{where} works: a test object was written and read back")
     else:
@@ -538,13 +541,14 @@ def round_trip(settings: Settings) -> Findings:
         )
 
 
-def _tested(settings: Settings, segment_bytes: int, *, needs_room: bool) -> bool:
+def _tested(storage: Storage, segment_bytes: int, *, needs_room: bool) -> bool:
     """Whether the store had room for the test's object. Mooncake's warnings appear only if they explain a failure."""
+    settings = storage.settings
     secrets = read_secrets(settings)  # with a secret, the store shall not learn the cache prefix
     keys = KeySpace(
         namespace="doctor", cache_prefix=settings.cache_prefix, format=SEALED if secrets else CHECKED, secrets=secrets
     )
-    with stored.connected(settings, segment_bytes=segment_bytes) as client, held_back() as discard_warnings:
+    with stored.connected(storage.client(), segment_bytes=segment_bytes) as client, held_back() as discard_warnings:
         has_room = self_test(client, keys)
         if has_room or not needs_room:
             discard_warnings()
@@ -554,19 +558,19 @@ def _tested(settings: Settings, segment_bytes: int, *, needs_room: bool) -> bool
 @_check
 def eviction(settings: Settings) -> Findings:
     """The eviction flags of the operator's master, and the tenant's quota. An engine works either way, so this only warns."""
-    if settings.master_server_address is not None:
-        yield Finding(True, master_flags.describe(settings.master_server_address))
-        if tenant := tenant_check.describe(settings):
+    if settings.master is not None:
+        yield Finding(True, master_flags.describe(settings.master))
+        if tenant := tenant_check.describe(Storage.at_master(settings)):
             yield Finding(True, tenant)
 
 
 def old_store(settings: Settings) -> Findings:
     """The same test for the old store of an upgrade. `kvledger serve` leaves it out: an engine starts without that store."""
-    if settings.old_master_address is None:
+    if settings.old_master is None:
         return
-    where = f"the old store at {settings.old_master_address}"
+    where = f"the old store at {settings.old_master}"
     try:
-        has_room = _tested(settings.of_old_store(), 0, needs_room=False)
+        has_room = _tested(Storage.at_master(settings).old_store(), 0, needs_room=False)
     except KvledgerError as error:
         yield _wrong(
             f"an engine would start without {where}: {error}; if the upgrade is over, name only the new master"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from kvledger.local_store.master import EVICTION_FLAGS, EVICTION_RATIO, WATERMARK
 from kvledger.mooncake.host.addresses import addresses_on_this_host, split_address
-from kvledger.mooncake.master_metrics import DEFAULT_RPC_PORT
 from kvledger.settings.config_values import is_locator
+from kvledger.settings.storage import DEFAULT_RPC_PORT
 
 _WATERMARK_FLAG = "eviction_high_watermark_ratio"
 _RATIO_FLAG = "eviction_ratio"

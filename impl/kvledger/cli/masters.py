@@ -15,10 +15,11 @@ from kvledger.local_store.attachment import find_local_store, show_local_store
 from kvledger.mooncake.host.addresses import split_address
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import join_address, list_keys
-from kvledger.mooncake.master_metrics import Tenant, http_address, read_tenants
+from kvledger.mooncake.master_metrics import Tenant, read_tenants
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 
 MOST_NAMES = 10
 
@@ -27,7 +28,7 @@ MOST_NAMES = 10
 class Listing:
     """The keys that one master knows, and the address of its HTTP interface."""
 
-    settings: Settings
+    storage: Storage
     host: str
     port: int
     keys: set[str]
@@ -37,60 +38,52 @@ class Listing:
     @property
     def is_blind(self) -> bool:
         """Whether the master cannot list this tenant's keys."""
-        return self.tenants is not None and self.settings.tenant_id != DEFAULT_TENANT
+        return self.tenants is not None and self.storage.settings.tenant_id != DEFAULT_TENANT
 
     def unlisted(self) -> str:
         """What the tenant has in the store now, if the master cannot list it. Empty if there is certainly nothing."""
         if not self.is_blind:
             return ""
-        tenant_id = self.settings.tenant_id
+        tenant_id = self.storage.settings.tenant_id
         if tenant_id not in (self.tenants or ()):
             return f"the master does not know the tenant {tenant_id!r}; correct tenant_id"
-        space = space_of(self.settings, None)
+        space = space_of(self.storage, None)
         if space is not None and not any(space.used.values()):
             return ""
         has = f", which has {readable(int(space.used['memory']))} in memory" if space else ""
         return f"Mooncake cannot list the objects of the tenant {tenant_id!r}{has}"
 
 
-@contextlib.contextmanager
-def attached(settings: Settings) -> Iterator[Settings]:
-    """Settings with a master. Without an address, that is the local store's master."""
-    if settings.master_server_address is not None:
-        yield settings
-        return
+def find(stack: contextlib.ExitStack, settings: Settings, master_http: str | None = None) -> Storage:
+    """The store that the settings or `master_http` name, or else the local store, which then stays until `stack` ends."""
+    if master_http or not settings.uses_local_store:
+        return Storage.at_master(settings)
     attachment = find_local_store(settings)
     if attachment is None:
         raise typer.BadParameter(
             "no local store runs here; for another store, set MOONCAKE_MASTER=HOST:PORT; for a disk tier, add --disk-dir"
         )
-    try:
-        yield dataclasses.replace(
-            settings.attached_to(attachment.master_address), master_http=f"127.0.0.1:{attachment.metrics_port}"
-        )
-    finally:
-        attachment.release()
+    stack.callback(attachment.release)
+    return attachment.storage(settings)
 
 
-def listing(stack: contextlib.ExitStack, settings: Settings, master_http: str | None) -> Listing:
-    """The local store stays until `stack` ends."""
-    tags = tags_in_memory(settings)
-    if not master_http:
-        settings = stack.enter_context(attached(settings))
-    address = master_http or http_address(settings)
+def listing(storage: Storage, master_http: str | None) -> Listing:
+    """Ask the master for its keys. `master_http` is the command's option, and wins over the settings."""
+    address = master_http or storage.master_http
     if address is None:
         raise typer.BadParameter("say where the master's HTTP port is, like --master-http 10.0.0.7:9003")
     try:
         host, port = split_address(address.removeprefix("http://").rstrip("/"))
     except ValueError as error:
         raise typer.BadParameter(f"--master-http {address} is not HOST:PORT, like 10.0.0.7:9003") from error
-    settings = dataclasses.replace(settings, master_http=join_address(host, port))
-    if settings.tenant_id == DEFAULT_TENANT:
-        return Listing(settings, host, port, set(list_keys(port, host=host)), tenants_if_told(settings))
-    if (tenants := read_tenants(settings.master_http)) is not None:
-        return Listing(settings, host, port, set(), tenants)
+    storage = dataclasses.replace(storage, master_http=join_address(host, port))
+    if storage.settings.tenant_id == DEFAULT_TENANT:
+        return Listing(storage, host, port, set(list_keys(port, host=host)), tenants_if_told(storage))
+    if (tenants := read_tenants(join_address(host, port))) is not None:
+        return Listing(storage, host, port, set(), tenants)
+    tags = tags_in_memory(storage.settings)
     keys = {key for key in list_keys(port, host=host) if tag_in(key.rsplit("@", 3)[0]) in tags}
-    return Listing(settings, host, port, keys)
+    return Listing(storage, host, port, keys)
 
 
 def tags_in_memory(given: Settings) -> list[str]:
@@ -99,10 +92,10 @@ def tags_in_memory(given: Settings) -> list[str]:
     return [tag] if tag and given.uses_local_store and show_local_store(given) else [tag, ""]
 
 
-def tenants_if_told(settings: Settings) -> Mapping[str, Tenant] | None:
+def tenants_if_told(storage: Storage) -> Mapping[str, Tenant] | None:
     """None if the master ignores tenants, or its HTTP port does not answer."""
     with contextlib.suppress(StoreError):
-        return read_tenants(address) if (address := http_address(settings)) else None
+        return read_tenants(storage.master_http) if storage.master_http else None
     return None
 
 
@@ -118,10 +111,12 @@ def other_tenants(settings: Settings, tenants: Mapping[str, Tenant] | None) -> s
     )
 
 
-def client(settings: Settings, buffer_bytes: int = 0) -> contextlib.AbstractContextManager[MooncakeClient]:
-    if settings.master_server_address is None:
+def client(
+    storage: Storage, buffer_bytes: int = 0, *, transfers: bool = True
+) -> contextlib.AbstractContextManager[MooncakeClient]:
+    if storage.master is None:
         raise typer.BadParameter("to reach objects, name the master's own port, too: MOONCAKE_MASTER=HOST:PORT")
-    return connected(settings, buffer_bytes=buffer_bytes)
+    return connected(storage.client(transfers=transfers), buffer_bytes=buffer_bytes)
 
 
 def only_files(settings: Settings, master_http: str | None, files: Files) -> bool:

@@ -35,6 +35,7 @@ from kvledger.runtime.background import call_within
 from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.kinds import disk_tier
 
@@ -82,11 +83,6 @@ def run(
 def _join(settings: Settings, status_file: Path | None) -> None:
     for part in (daemon, disk, owners, ssd_folder):
         part.logger.setLevel(logging.WARNING)
-    if settings.disk_dir is not None and settings.ssd_tier_dir is None:
-        disk.logger.warning(
-            "kvledger: disk_dir = %s is used for Mooncake's SSD tier, whose setting is now called ssd_tier_dir",
-            settings.disk_dir,
-        )
     with daemon.joined(settings) as (own, guests), _status(status_file, own.owners.joined) as renew_status:
         _say_up(own.info(), "ends it")
         guests.run(renew_status)
@@ -119,7 +115,7 @@ def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
     """The local store only remembers its folder, so the command sets the folder's limit, and looks at the folder."""
     if not info.disk or info.ssd_tier:
         return info
-    if settings.disk_size and (folder := disk_tier(settings)):
+    if settings.disk_size and (folder := disk_tier(Storage(settings=settings, disk_dir=settings.disk_dir))):
         with contextlib.suppress(OSError):  # the check names the problem
             call_within("disk check", lambda: (folder.root / TOP).is_dir() and folder.open(), disk_check.TIMEOUT_S)
     return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)
@@ -325,7 +321,7 @@ def resize(
                 "only an engine knows its cache; name a size, or start an engine with KVLEDGER_GLOBAL_SEGMENT_SIZE=auto"
             )
             raise ConfigError("SIZE", size, remedy)
-        wanted = asked.global_segment_size
+        wanted = asked.segment_bytes
         found = show_local_store(settings)
         if found is not None and wanted < found.segment_bytes and not yes:
             yes = typer.confirm(

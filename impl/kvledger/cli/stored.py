@@ -17,14 +17,14 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.runtime.clock import running_time
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import ClientSettings
 
 CLEAR_PAUSE_S = 1.0
 SMALLEST_BUFFER = 16 << 20
 
 
 @contextlib.contextmanager
-def connected(settings: Settings, *, segment_bytes: int = 0, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
+def connected(settings: ClientSettings, *, segment_bytes: int = 0, buffer_bytes: int = 0) -> Iterator[MooncakeClient]:
     """A command's client of the store. Raises as `MooncakeClient.connect`."""
     client = MooncakeClient.connect(
         settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name="kvledger command"

@@ -3,8 +3,6 @@
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
@@ -17,6 +15,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.ssd_files import Bucket, StoredObject
 from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
+from kvledger.settings.storage import Storage
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
@@ -38,15 +37,18 @@ def find(
     roots += [folder_path(text) for text in (settings.disk_dir, settings.ssd_tier_dir) if text]
     known = local_store_folders(settings) if settings.uses_local_store and master_http is None else []
     missing = [root for root in known if not has_files(root)]
-    join = partial(MooncakeClient.connect, segment_bytes=0, buffer_bytes=0, name="command")
     # `roots` have the folder already, and the commands ask the old store's master themselves.
-    others = tiers_of(replace(settings, disk_dir=None, old_master_address=None), join)
+    others = tiers_of(Storage(settings=settings), _join)
     for tier in others:
         stack.callback(tier.close, CLOSE_WAIT_S)
         with _told(tier):
             tier.open()
     roots += [root for root in known if root not in missing]
     return Files(distinct(roots), missing, others, settings.tenant_id)
+
+
+def _join(storage: Storage) -> MooncakeClient:
+    return MooncakeClient.connect(storage.client(), segment_bytes=0, buffer_bytes=0, name="command")
 
 
 def _named_by(flag: str, text: str) -> Path:

@@ -31,8 +31,8 @@ def gaps(given: Settings, memory: masters.Listing | None, files: Files) -> Itera
         if others := masters.other_tenants(given, memory.tenants):
             may_be_forgotten = "tenant_id" not in given.sources
             yield Gap(others + (", even if that is 'default'" if may_be_forgotten else ""), misleads=may_be_forgotten)
-    if given.old_master_address:
-        remedy = f"List it with MOONCAKE_MASTER={given.old_master_address} and its own --master-http"
+    if given.old_master:
+        remedy = f"List it with MOONCAKE_MASTER={given.old_master} and its own --master-http"
         yield Gap(f"engines also load from the old store. {remedy}", misleads=True)
     for root in files.missing:
         yield Gap(f"an engine has used the disk tier in {root}, which is not here now", misleads=False)

@@ -25,6 +25,7 @@ from kvledger.identity.model import model_facts
 from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
@@ -216,7 +217,7 @@ def build_keys(
     vllm_config: "VllmConfig",
     kv_cache_config: "KVCacheConfig",
     plan: GroupPlan,
-    settings: Settings,
+    storage: Storage,
     heads: Heads | None = None,
     *,
     of_ranks: dict[str, Any] | None = None,
@@ -226,6 +227,7 @@ def build_keys(
 
     See `namespace_facts` for `of_ranks`.
     """
+    settings = storage.settings
     facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads, of_ranks=of_ranks)
     namespace = fingerprint(facts)
     digests = " ".join(f"{name}={fingerprint({name: value})[:8]}" for name, value in facts.items() if value)
@@ -246,17 +248,18 @@ def build_keys(
         group=group,
         heads=heads,
         copies=plan.copies,
-        format=_format(settings),
+        format=_format(storage),
         reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
         secrets=secrets,
     )
 
 
-def _format(settings: Settings) -> int:
+def _format(storage: Storage) -> int:
     """The format that the engine writes."""
+    settings = storage.settings
     if settings.secret_file is not None:
         return SEALED
     if settings.integrity == "off":
         return UNCHECKED
-    stays_staged = settings.transfer_mode != "direct" or settings.disk_dir  # also after an upgrade of the store
+    stays_staged = settings.transfer_mode != "direct" or storage.disk_dir  # also after an upgrade of the store
     return COMPRESSED if settings.compression == "zstd" and stays_staged else CHECKED

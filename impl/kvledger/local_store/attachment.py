@@ -41,8 +41,6 @@ from kvledger.local_store.daemon_socket import (
 from kvledger.local_store.disk import disk_root
 from kvledger.local_store.launch import launched_daemon, start_error
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable
-from kvledger.mooncake.master_http import list_keys as list_keys
-from kvledger.mooncake.master_http import used_bytes as used_bytes
 from kvledger.runtime.clock import running_time, wait_running
 from kvledger.runtime.times import (
     ANSWER_TIMEOUT_S,
@@ -54,6 +52,7 @@ from kvledger.runtime.times import (
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.settings.paths import folder_path
+from kvledger.settings.storage import LOOPBACK, Storage
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +98,25 @@ class LocalStore:
     def segment_bytes(self) -> int:
         """The store's memory when this process attached, or grew the store."""
         return self.info.segment_bytes
+
+    def storage(self, settings: Settings, *, may_load: bool = True) -> Storage:
+        """Where the KV lives for a process with these settings. Without its own `disk_dir`, it inherits the store's disk tier."""
+        info = self.info
+        if settings.disk_dir is None:
+            is_same = settings.inherit_disk_dir
+        else:
+            is_same = folder_path(settings.disk_dir).resolve() == Path(info.disk)
+        has_stores_tier = is_same and bool(info.disk) and not info.ssd_tier
+        return Storage(
+            settings=settings,
+            master=info.master_address,
+            master_http=f"{LOOPBACK}:{info.metrics_port}",
+            hostname=LOOPBACK,  # any other name would open the ports to other hosts
+            disk_dir=info.disk if has_stores_tier else settings.disk_dir,
+            default_disk_size=(info.disk_bytes or None) if has_stores_tier else None,
+            has_ssd_tier=info.ssd_tier or settings.enable_offload,
+            loads=may_load and settings.enable_lookup,
+        )
 
     def alive(self) -> bool:
         """Whether the daemon still runs, as far as this attachment knows. Does not wait."""
@@ -173,16 +191,17 @@ class LocalStore:
         os.set_inheritable(self._connection.fileno(), True)
 
 
-def ensure_local_store(settings: Settings, *, role: Role = "engine") -> LocalStore:
+def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bool = True) -> LocalStore:
     """An attachment to this user's local store on this host, which is started if it does not run.
 
-    The store learns the folder and gets the memory that `settings` ask for, whoever has started it.
+    The store learns the folder and gets the memory that `settings` ask for, whoever has started it. Unless the attachment
+    `lingers`, the store does not stay for its sake once it has ended.
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
     directory = store_directory(settings)
     request = Request(
         ask="lease",
-        linger_s=settings.embedded_linger_s,
+        linger_s=settings.embedded_linger_s if lingers else 0.0,
         disk_dir=None if role == "check" else _own_folder(settings),
         disk_size=settings.disk_size,
         shares_folder=role == "service",
@@ -215,7 +234,7 @@ def _own_folder(settings: Settings) -> str | None:
 
 def _grow(store: LocalStore, settings: Settings) -> None:
     """Give the store the `global_segment_size` that somebody has set. Growing keeps every object."""
-    wanted = settings.global_segment_size
+    wanted = settings.segment_bytes
     is_short = store.segment_bytes + SMALLEST_SEGMENT <= wanted and not settings.has_auto_size
     if is_short and "global_segment_size" in settings.sources:
         try:
@@ -238,7 +257,7 @@ def inherit_attachment(settings: Settings) -> LocalStore:
     children that leaves behind. Only an engine's own attachment makes the store stay longer, so a start that fails leaves no
     new store behind. Raises as `ensure_local_store`.
     """
-    store = ensure_local_store(dataclasses.replace(settings, embedded_linger_s=0.0))
+    store = ensure_local_store(settings, lingers=False)
     store.survive_exec()
     return store
 
@@ -379,7 +398,7 @@ def _at_end(connection: socket.socket, timeout_s: float) -> bool:
 
 def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> Iterator[str]:
     """What a running local store does not have of what `settings` ask for, each with its remedy."""
-    wanted = settings.global_segment_size
+    wanted = settings.segment_bytes
     root = disk_root(settings, os.environ)
     anew = "`kvledger store stop` ends that store, and the next store uses the settings of whoever starts it"
     is_larger = info.segment_bytes > wanted and "global_segment_size" in settings.sources

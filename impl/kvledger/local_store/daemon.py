@@ -43,7 +43,7 @@ def joined(settings: Settings) -> Iterator[tuple[Store, SocketServer]]:
         ConfigError, StoreError: it cannot.
     """
     check_segment(
-        settings.global_segment_size,
+        settings.segment_bytes,
         has=-buffer_bytes(settings, os.environ),
         source=settings.sources.get("global_segment_size"),
     )
@@ -55,7 +55,7 @@ def joined(settings: Settings) -> Iterator[tuple[Store, SocketServer]]:
         stack.callback(store.end)
         with bounded(SCAN_TIMEOUT_S):
             store.open_disk()
-            store.give_memory(settings.global_segment_size)
+            store.give_memory(settings.segment_bytes)
         listener = _take_host_socket(settings)
         if listener is not None:
             stack.enter_context(listener).listen(_WAITING)
@@ -83,11 +83,11 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
         with bounded(start_timeout_s):
             store = Store(settings, directory)
         store.inherited = inherited
-        store.remember_settings(settings.global_segment_size)
+        store.remember_settings(settings.segment_bytes)
         end_first_without_memory()
         with bounded(start_timeout_s + SCAN_TIMEOUT_S * bool(store.disk)):
             store.open_disk()
-            store.give_memory(settings.global_segment_size)
+            store.give_memory(settings.segment_bytes)
         logger.info("local store is up: %s, %s", store.address, store.info().describe())
         if settings.disk_dir is not None:
             store.take_folder(settings.disk_dir, settings.disk_size, is_shared=True)

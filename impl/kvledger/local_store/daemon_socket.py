@@ -66,7 +66,7 @@ def named_directory(settings: Settings) -> Path | None:
 
 def host_socket(settings: Settings) -> str:
     """The name of this user's store at the master of `settings`. Raises as `named_directory`."""
-    store = repr((settings.master_server_address, settings.tenant_id))
+    store = repr((settings.master, settings.tenant_id))
     name = f"kvledger-{os.geteuid()}-{hashlib.sha256(store.encode()).hexdigest()[:16]}.sock"
     return f"\0{name}" if (directory := named_directory(settings)) is None else str(directory / name)
 

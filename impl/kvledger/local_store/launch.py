@@ -48,7 +48,7 @@ def _segment_bytes(settings: Settings) -> int:
     Raises:
         ConfigError: the host cannot give what somebody asked for.
     """
-    wanted = settings.global_segment_size
+    wanted = settings.segment_bytes
     is_named = "global_segment_size" in settings.sources and not settings.has_auto_size
     if not is_named and (modest := modest_size(wanted)) < wanted:
         wanted = modest

@@ -29,6 +29,7 @@ from kvledger.mooncake.ssd_folder import SsdFolder
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.times import CLOSE_S
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
@@ -98,18 +99,18 @@ def standalone_owners(settings: Settings, host: Host, environ: Mapping[str, str]
     Raises:
         ConfigError: as `check_owners`.
     """
-    check_owners(settings, settings.global_segment_size)
+    check_owners(settings, settings.segment_bytes)
     if settings.store_owners is not None:
         return settings.store_owners
     if (
         settings.protocol != "tcp"  # the network card moves the bytes
-        or settings.has_disks  # each owner has its own folder, and the next start must find them all
-        or settings.tier_dir is not None
+        or settings.enable_offload  # each owner has its own folder, and the next start must find them all
+        or settings.ssd_tier_dir is not None
         or _has_fixed_name(settings)
         or environ.keys() & {"MC_MIN_RPC_PORT", "MC_MAX_RPC_PORT"}  # the range may have room for only one owner
     ):
         return 1
-    return _bounded(MOST_BY_DEFAULT, settings.global_segment_size, host)
+    return _bounded(MOST_BY_DEFAULT, settings.segment_bytes, host)
 
 
 def _bounded(count: int, segment_bytes: int, host: Host) -> int:
@@ -141,7 +142,7 @@ class Owner:
 class Owners:
     """The memory owners of this process, at the master that `settings` names. With `shared`, their memory lies in files."""
 
-    def __init__(self, settings: Settings, *, shared: bool = False) -> None:
+    def __init__(self, settings: ClientSettings, *, shared: bool = False) -> None:
         self._settings = replace(settings, enable_offload=False)  # `add` names the folders
         self._shared = shared and HUGE_PAGES not in os.environ
         self._touching: list[Future[None]] = []

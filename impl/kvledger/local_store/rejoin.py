@@ -2,31 +2,34 @@
 
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, cast
 
 from kvledger.keys import DEFAULT_TENANT, is_tenantless
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import StoreClient, completed
 from kvledger.mooncake.join import ConnectStore
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
 
-def rejoining(connect: ConnectStore, attachment: LocalStore, own: Settings) -> ConnectStore:
-    """Like `connect`, but starts the next store if need be. `own` are the settings as they were before there was a store."""
+def rejoining(connect: ConnectStore, attachment: LocalStore) -> ConnectStore:
+    """Like `connect`, but starts the next store if need be."""
 
-    def connect_to_current(settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
+    def connect_to_current(
+        settings: ClientSettings, *, segment_bytes: int, buffer_bytes: int, name: str
+    ) -> StoreClient:
         if not attachment.alive():
-            attachment.renew(own)
+            attachment.renew(settings.written)
             logger.warning(
                 "kvledger %s: the local store had ended, with all that was only in its memory; joined the next one at %s",
                 name,
                 attachment.master_address,
             )
-        there = settings.attached_to(attachment.master_address)
+        there = replace(settings, master_server_address=attachment.master_address)
         client = connect(there, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-        if settings.tenant_id != DEFAULT_TENANT:
+        if settings.written.tenant_id != DEFAULT_TENANT:
             return cast("StoreClient", _WithoutDefaultTenant(completed(client)))
         return client
 

@@ -12,7 +12,7 @@ from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
 )
-from kvledger.local_store.disk import Disk, disk_root
+from kvledger.local_store.disk import Disk, disk_root, named_tier_dir
 from kvledger.local_store.master import SSD_TIER_FLAGS, end_master, start_master
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
@@ -25,6 +25,7 @@ from kvledger.runtime.times import (
     FLUSH_S,
 )
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import LOOPBACK, Storage
 from kvledger.tiers.disk.tier import DiskTier
 
 
@@ -43,28 +44,32 @@ class Store:
         self.disk = None if root is None else Disk(root)
         if settings.uses_local_store:
             self.master, rpc_port, self.metrics_port = start_master(*SSD_TIER_FLAGS if root else ())
-            settings = settings.attached_to(f"127.0.0.1:{rpc_port}")
-        self.address = str(settings.master_server_address)
+            storage = Storage(settings=settings, master=f"{LOOPBACK}:{rpc_port}", hostname=LOOPBACK)
+        else:
+            storage = Storage.at_master(settings)
+        self.address = str(storage.master)
         # A network card moves the bytes without the processor, and needs memory that Mooncake has registered itself.
         self.shares_memory = settings.shared_memory and settings.protocol == "tcp"
-        self.owners = Owners(settings, shared=self.shares_memory)
+        self.owners = Owners(storage.client(), shared=self.shares_memory)
         self.memory = MemoryServer()
         self.inherited = ""
         self._folders: set[str] = set()
+        self._disk_dir, self._disk_size = settings.disk_dir, settings.disk_size
+        """The disk tier that the local store passes on to engines that have none."""
 
     def open_disk(self) -> None:
         """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
         if self.disk is None:
             return
         try:
-            self.disk.open(self._settings, self._count(self._settings.global_segment_size), os.environ)
+            self.disk.open(self._settings, self._count(self._settings.segment_bytes), os.environ)
         except OSError as error:
             self._lose_disk(self.disk, str(error), unusable(self.disk.root, error))
         for folder in self.disk.folders if self.master is not None else ():
             folder.served_by(NOBODY)  # the master is new
 
     def _lose_disk(self, disk: Disk, cause: str, error: StoreError) -> None:
-        if self._settings.tier_dir is None:
+        if named_tier_dir(self._settings) is None:
             raise error
         disk.give_up(cause)
 
@@ -129,8 +134,8 @@ class Store:
         settings = restart.StoreSettings(
             segment_bytes=segment_bytes,
             owners=self._settings.store_owners,
-            disk_dir=self._settings.disk_dir,
-            disk_size=self._settings.disk_size,
+            disk_dir=self._disk_dir,
+            disk_size=self._disk_size,
             ssd_tier_dir=str(self.disk.root) if self.disk else None,
         )
         restart.remember(self._directory, settings)
@@ -143,7 +148,7 @@ class Store:
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
             threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
         if is_shared and self.disk is None:
-            self._settings = replace(self._settings, disk_dir=name, disk_size=size)
+            self._disk_dir, self._disk_size = name, size
             self.remember_settings(self.owners.segment_bytes)
 
     def master_has_ended(self) -> bool:
@@ -177,8 +182,8 @@ class Store:
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size
             return replace(info, disk=str(tier.root), disk_bytes=size, ssd_tier=True, disk_problem=tier.problem)
-        if self._settings.uses_local_store and self._settings.disk_dir is not None:
-            return replace(info, disk=self._settings.disk_dir, disk_bytes=self._settings.disk_size or 0)
+        if self._settings.uses_local_store and self._disk_dir is not None:
+            return replace(info, disk=self._disk_dir, disk_bytes=self._disk_size or 0)
         return info
 
     def _flush(self) -> None:

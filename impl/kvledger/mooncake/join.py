@@ -22,6 +22,7 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.times import LONGEST_BREAK_S, MASTER_SILENCE_SHARE, WATCH_EVERY_S
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
@@ -29,12 +30,12 @@ logger = logging.getLogger(__name__)
 class ConnectStore(Protocol):
     """Joins the store that `settings` name. `name` is "lookup" or "rank" and its number."""
 
-    def __call__(self, settings: Settings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
+    def __call__(self, settings: ClientSettings, *, segment_bytes: int, buffer_bytes: int, name: str) -> StoreClient:
         """See `MooncakeClient.connect`."""
 
 
 def join_store(
-    connect: ConnectStore, settings: Settings, *, segment_bytes: int = 0, buffer_bytes: int = 0, name: str
+    connect: ConnectStore, settings: ClientSettings, *, segment_bytes: int = 0, buffer_bytes: int = 0, name: str
 ) -> StoreClient:
     """A new client. `connect` may be a program's own, which does not know the newer methods."""
     return completed(connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
@@ -48,7 +49,7 @@ def store_health(settings: Settings, owner: str, clock: Callable[[], float] | No
 
 def join_for_engine(
     connect: ConnectStore,
-    settings: Settings,
+    settings: ClientSettings,
     *,
     segment_bytes: int = 0,
     buffer_bytes: int = 0,
@@ -64,17 +65,17 @@ def join_for_engine(
     Raises StoreError unless the engine may join late. `late_test` then runs before the first transfer.
     """
     join = partial(join_store, connect, settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name)
-    address = str(settings.master_server_address)
-    silence_s = max(MASTER_SILENCE_SHARE * settings.lookup_timeout_s, WATCH_EVERY_S)
-    if not (local_store_runs or has_tiers or settings.may_join_late):
+    given, address = settings.written, settings.master_server_address
+    silence_s = max(MASTER_SILENCE_SHARE * given.lookup_timeout_s, WATCH_EVERY_S)
+    if not (local_store_runs or has_tiers or given.may_join_late):
         return join()
     try:
-        if settings.may_join_late:
+        if given.may_join_late:
             with naming_source(settings):
                 check_master(address, silence_s)
         client: StoreClient | None = join()
     except StoreError as error:
-        if not settings.may_join_late:
+        if not given.may_join_late:
             raise
         client = None
         meanwhile = "uses only its other tiers" if has_tiers else "computes every prompt"
@@ -97,6 +98,6 @@ def join_for_engine(
         test=late_test,
         has_ended=lambda: local_store_runs is not None and not local_store_runs(),
     )
-    watched = ReconnectingClient(client, route, health or store_health(settings, name))
+    watched = ReconnectingClient(client, route, health or store_health(given, name))
     watched.start()
     return watched

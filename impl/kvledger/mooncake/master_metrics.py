@@ -5,12 +5,8 @@ from dataclasses import dataclass, replace
 
 from kvledger.errors import StoreError
 from kvledger.keys import DEFAULT_TENANT
-from kvledger.mooncake.host.addresses import split_address
 from kvledger.mooncake.master_http import metrics_in, read_page
-from kvledger.settings.config import Settings
-from kvledger.settings.config_values import is_locator
 
-DEFAULT_RPC_PORT, DEFAULT_HTTP_PORT = 50051, 9003
 TIMEOUT_S = 2.0
 EVICTS_FROM = 0.8
 """A master does not tell from which fill level on it evicts. Mooncake's default and kvledger's advice are both above this."""
@@ -47,19 +43,6 @@ class Tenant:
     used: float
     evicted: float
     """Because of the quota, since the master's start."""
-
-
-def http_address(settings: Settings) -> str | None:
-    """host:port of the metrics of the configured master, if it is known.
-
-    A master at another port than the default may share its host with a second master, whose figures would be wrong here.
-    """
-    if settings.master_http != "auto":
-        return None if settings.master_http == "off" else settings.master_http
-    master = settings.master_server_address
-    if master is None or is_locator(master) or split_address(master)[1] != DEFAULT_RPC_PORT:
-        return None
-    return f"{master.rpartition(':')[0]}:{DEFAULT_HTTP_PORT}"
 
 
 def read_tenants(address: str, timeout_s: float = TIMEOUT_S) -> dict[str, Tenant] | None:

@@ -22,12 +22,11 @@ from kvledger.mooncake.host.memory import memory_available
 from kvledger.mooncake.host.transport import DISCOVERY, ONLY_BY_DISCOVERY, prepare_transport
 from kvledger.mooncake.leader import await_leader
 from kvledger.mooncake.loopback import private_if_loopback
-from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.native_log import LEVEL, quiet_start
 from kvledger.mooncake.own_gpu import keep_on_this_gpu
 from kvledger.mooncake.ssd_folder import EVICT_UNUSED, WRITE_SOON, SsdFolder, claim_ssd_folder
-from kvledger.settings.config import Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE, is_locator
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
@@ -46,11 +45,9 @@ class Handle(NamedTuple):
     folder: SsdFolder | None
 
 
-def prepare(settings: Settings, timeout_s: float, *, gives_memory: bool) -> tuple[Any, str]:
+def prepare(settings: ClientSettings, timeout_s: float, *, gives_memory: bool) -> tuple[Any, str]:
     """Check this host and the master. Returns Mooncake's module and this process's address, for `set_up`."""
     master = settings.master_server_address
-    if master is None:
-        raise StoreError("setup", None, "no master address is known; call ensure_local_store first and attach to it")
     with naming_source(settings):
         settle_family(master)
     os.environ.setdefault(REFRESH, "10")
@@ -61,34 +58,43 @@ def prepare(settings: Settings, timeout_s: float, *, gives_memory: bool) -> tupl
     with naming_source(settings):
         check_master(master, timeout_s)
         await_leader(master)
-    return module, own_address(settings, master, gives_memory=gives_memory)
+    return module, own_address(settings, gives_memory=gives_memory)
 
 
 @contextmanager
-def naming_source(settings: Settings) -> Iterator[None]:
+def naming_source(settings: ClientSettings) -> Iterator[None]:
     """Add to an error about the master's address where the user has set that address."""
     try:
         yield
     except StoreError as error:
-        source = settings.sources.get("master_server_address")
+        source = (
+            "local store"
+            if settings.written.uses_local_store
+            else settings.written.sources.get("master_server_address")
+        )
         if source is None:
             raise
         raise StoreError(error.operation, error.code, f"{error.remedy}; the address is from {source}") from error
 
 
 def set_up(
-    module: Any, settings: Settings, hostname: str, segment_bytes: int, buffer_bytes: int, folder: SsdFolder | None
+    module: Any,
+    settings: ClientSettings,
+    hostname: str,
+    segment_bytes: int,
+    buffer_bytes: int,
+    folder: SsdFolder | None,
 ) -> Handle:
     """With `enable_offload`, a handle that gives memory and has no `folder` claims a folder. Raises StoreError."""
-    master = str(settings.master_server_address)
+    master = settings.master_server_address
     extra: dict[str, object] = {}
-    if settings.tenant_id != "default":
-        extra["tenant_id"] = settings.tenant_id
+    if settings.written.tenant_id != "default":
+        extra["tenant_id"] = settings.written.tenant_id
     claims = folder is None and settings.enable_offload and segment_bytes > 0
     folder = claim_ssd_folder(os.environ) if claims else folder
     if folder is not None:
         os.environ.update(WRITE_SOON | EVICT_UNUSED | dict(os.environ))
-        folder.await_forgotten(http_address(settings))
+        folder.await_forgotten(settings.master_http)
         folder.served_by("")
     try:
         with quiet_start(module.MooncakeDistributedStore), private_if_loopback(hostname):
@@ -100,7 +106,7 @@ def set_up(
             code = int(
                 native.setup(
                     local_hostname=hostname,
-                    metadata_server=settings.metadata_server,
+                    metadata_server=settings.written.metadata_server,
                     global_segment_size=segment_bytes,
                     local_buffer_size=buffer_bytes,
                     protocol=settings.protocol,
@@ -132,10 +138,10 @@ def close_handle(native: Any, name: str) -> None:
         logger.exception("kvledger %s: closing the Mooncake handle failed", name)
 
 
-def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None, folder: SsdFolder | None) -> str:
+def _setup_remedy(settings: ClientSettings, segment_bytes: int, code: int | None, folder: SsdFolder | None) -> str:
     """The likely cause, by the code; None: Mooncake has raised."""
     build = " ".join(installed_distribution() or ("Mooncake",))
-    master = settings.master_server_address or ""
+    master = settings.master_server_address
     unusual = [settings.protocol] if settings.protocol not in ("tcp", "rdma") else []
     if is_locator(master):
         unusual.append(f"{master} in master_server_address")
@@ -154,10 +160,10 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None, fold
         cause = f"the installed {build} may be built without {' or '.join(unusual)}: use another build or value"
     elif code == Code.RPC_FAIL:  # it did answer `check_master`
         cause = f"the master may be of another release than the installed {build}: use the same for both"
-    elif settings.metadata_server != P2P_HANDSHAKE:
-        cause = f"metadata_server: is there a server at {settings.metadata_server}? start it, or leave the setting out"
+    elif settings.written.metadata_server != P2P_HANDSHAKE:
+        cause = f"metadata_server: is there a server at {settings.written.metadata_server}? start it, or leave the setting out"
     elif settings.protocol == "rdma":
-        field = "device_name_per_gpu" if settings.device_name_per_gpu else "device_name"
+        field = "device_name_per_gpu" if settings.written.device_name_per_gpu else "device_name"
         cause = (
             f"{field}: does this host have the RDMA device {settings.device_name or '(any)'}? correct it, or use tcp"
         )
@@ -166,7 +172,7 @@ def _setup_remedy(settings: Settings, segment_bytes: int, code: int | None, fold
     return f"{cause} ({LEVEL}=INFO shows what Mooncake itself says)"
 
 
-def _no_memory(settings: Settings, segment_bytes: int) -> str:
+def _no_memory(settings: ClientSettings, segment_bytes: int) -> str:
     if HUGE_PAGES in os.environ:
         return f"{HUGE_PAGES} is set, and this host has too few free huge pages; reserve them, or unset the variable"
     locked = f", or let {settings.protocol} lock that much (ulimit -l)" if settings.protocol != "tcp" else ""

@@ -1,6 +1,5 @@
 """Tries Mooncake's set-up in a child process, because a set-up that fails stops every thread of its process for seconds."""
 
-import dataclasses
 import os
 import pickle
 import subprocess
@@ -10,16 +9,17 @@ from kvledger.errors import KvledgerError, StoreError
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.runtime.background import call_within
 from kvledger.runtime.times import TRIAL_TIMEOUT_S
-from kvledger.settings.config import Settings
+from kvledger.settings.config import SPECS, Settings
 from kvledger.settings.config_values import P2P_HANDSHAKE
+from kvledger.settings.storage import ClientSettings, Storage
 
 
-def try_set_up(settings: Settings) -> None:
+def try_set_up(settings: ClientSettings) -> None:
     """Raises StoreError unless a process with these settings can join the store now."""
     command = [sys.executable, "-P", "-m", __name__]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     # After an upgrade in place, the child runs a later release. So the settings travel by name.
-    given = pickle.dumps(dataclasses.asdict(settings))
+    given = pickle.dumps({name: getattr(settings, name) for name in (*SPECS, "sources")})
     pipe = subprocess.PIPE
     try:
         child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment)
@@ -36,9 +36,11 @@ def try_set_up(settings: Settings) -> None:
 
 def _main() -> None:
     """The child gives no memory, or other engines would store their blocks there."""
-    settings = Settings(**pickle.load(sys.stdin.buffer))
+    given = pickle.load(sys.stdin.buffer)
+    settings = Settings(**{name: given[name] for name in given.keys() & {*SPECS, "sources"}})
+    storage = Storage(settings=settings, master=settings.master, hostname=settings.local_hostname)
     try:
-        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
+        client = MooncakeClient.connect(storage.client(), segment_bytes=0, buffer_bytes=0, name="trial")
     except KvledgerError as error:
         os.write(1, f"\n{error}".encode())
         os._exit(1)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from kvledger.cache.groups import GroupPlan
 from kvledger.mooncake.host.memory import GIB, grown_size, readable, shared_in_use
 from kvledger.observe.store_watch import space_of
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 
 logger = logging.getLogger(__name__)
 
@@ -34,28 +34,28 @@ class StoreSize(NamedTuple):
     text: str
 
 
-def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> StoreSize:
+def say_store_size(storage: Storage, plan: GroupPlan, local_bytes: int | None, disk_bytes: float = 0) -> StoreSize:
     """Measures the store in tokens, and warns if it is too small. Waits at most a few seconds.
 
     `local_bytes` is the memory of the local store, if the engine uses that store.
     """
-    space = None if local_bytes else space_of(settings, None)
+    space = None if local_bytes else space_of(storage, None)
     tiers = space.capacity if space else {"memory": float(local_bytes or 0)}
     is_quota = space is not None and space.is_quota
     capacity, disk_bytes = tiers["memory"], disk_bytes or tiers.get("disk", 0)
     if not plan.stored_bytes or not plan.groups:
         return StoreSize(capacity, "gets no KV from this engine, which neither saves nor loads")
 
-    has_disk = settings.has_disks or settings.disk_dir is not None
+    has_disk = storage.has_ssd_tier or storage.disk_dir is not None
     own = plan.end(plan.num_blocks)
     wanted = wanted_bytes(plan) // GIB
     if local_bytes:
-        remedy = _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=settings.has_auto_size)
+        remedy = _local_remedy(wanted, local_bytes, has_disk=has_disk, is_auto=storage.settings.has_auto_size)
     elif is_quota:
-        remedy = f"raise the quota of the tenant {settings.tenant_id!r} to {wanted} GiB for each such engine"
+        remedy = f"raise the quota of the tenant {storage.settings.tenant_id!r} to {wanted} GiB for each such engine"
     else:
         remedy = f"give the store {wanted} GiB for each such engine (global_segment_size of its storage nodes)"
-    kind = _describe(settings, is_local=bool(local_bytes))
+    kind = _describe(storage)
     if not capacity:
         return StoreSize(0, f"has an unknown size ({kind}). This engine's own cache holds {own:,} tokens, so {remedy}")
 
@@ -73,16 +73,16 @@ def say_store_size(settings: Settings, plan: GroupPlan, local_bytes: int | None,
     return StoreSize(capacity, f"{text} ({kind}). This engine's own cache holds {own:,} tokens")
 
 
-def _describe(settings: Settings, *, is_local: bool) -> str:
+def _describe(storage: Storage) -> str:
     """Which store this is, where its disk tier is, and whether this engine encrypts."""
-    store = "local store" if is_local else "Mooncake store"
+    store = "local store" if storage.is_local else "Mooncake store"
     disks = []
-    if settings.disk_dir:
-        disks.append(f"disk tier in {settings.disk_dir}")
-    if settings.has_disks:
+    if storage.disk_dir:
+        disks.append(f"disk tier in {storage.disk_dir}")
+    if storage.has_ssd_tier:
         disks.append("Mooncake's SSD tier")
-    encryption = "encrypted" if settings.secret_file else "not encrypted"
-    return f"{store} at {settings.master_server_address}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
+    encryption = "encrypted" if storage.settings.secret_file else "not encrypted"
+    return f"{store} at {storage.master}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
 
 
 def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool, is_auto: bool) -> str:
@@ -99,6 +99,6 @@ def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool, is_auto: boo
     return remedy
 
 
-def capacities(settings: Settings) -> dict[str, float]:
+def capacities(storage: Storage) -> dict[str, float]:
     """The bytes of each tier of a cluster; empty if its master does not say."""
-    return space.capacity if (space := space_of(settings, None)) else {}
+    return space.capacity if (space := space_of(storage, None)) else {}

@@ -14,14 +14,14 @@ from kvledger.ageing import WriteHistory
 from kvledger.errors import StoreError
 from kvledger.keys import DEFAULT_TENANT
 from kvledger.local_store.attachment import LocalStore
-from kvledger.mooncake.master_metrics import Space, http_address, read_space
+from kvledger.mooncake.master_metrics import Space, read_space
 from kvledger.observe import metrics
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.times import STORE_READ_EVERY_S
-from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 from kvledger.settings.place import is_loopback
+from kvledger.settings.storage import Storage
 from kvledger.tiers.interface import Figures
 
 logger = logging.getLogger(__name__)
@@ -130,44 +130,43 @@ class StoreWatch:
         self._closed.set()
 
 
-def watch_store(
-    settings: Settings, attachment: LocalStore | None, tiers: Mapping[str, Usage] = {}
-) -> StoreWatch | None:
+def watch_store(storage: Storage, attachment: LocalStore | None, tiers: Mapping[str, Usage] = {}) -> StoreWatch | None:
     """Start to watch the engine's store, if it has tiers or the address of its metrics is known."""
-    if not has_metrics(settings, attachment):
+    settings = storage.settings
+    if not has_metrics(storage):
         if settings.master_http != "off":
             logger.info(_UNKNOWN, "the master is not at its default port, so the port of its metrics is unknown")
         if not tiers:
             return None
     if attachment is not None:
         name = f"{socket.gethostname()}:{attachment.directory}"
-    elif is_locator(master := str(settings.master_server_address)):  # it may have a password
-        name = store_name(http_address(settings) or "unknown")
+    elif is_locator(master := str(storage.master)):  # it may have a password
+        name = store_name(storage.master_http or "unknown")
     else:
         name = store_name(master)
     if attachment is None and settings.tenant_id != DEFAULT_TENANT:  # the local store has no quotas
         name += f"/{quote(settings.tenant_id, errors='surrogatepass')}"
-    watch = StoreWatch(name, partial(_metrics_address, settings, attachment), tiers, settings.tenant_id)
+    watch = StoreWatch(name, partial(_metrics_address, storage, attachment), tiers, settings.tenant_id)
     threading.Thread(target=watch.run, name="kvledger-store-watch", daemon=True).start()
     return watch
 
 
-def has_metrics(settings: Settings, attachment: LocalStore | None) -> bool:
+def has_metrics(storage: Storage) -> bool:
     """Whether the engine knows where to ask for the master's figures."""
-    return settings.master_http != "off" and (attachment is not None or http_address(settings) is not None)
+    return storage.settings.master_http != "off" and storage.master_http is not None
 
 
-def _metrics_address(settings: Settings, attachment: LocalStore | None) -> str | None:
-    if attachment is None or settings.master_http == "off":
-        return http_address(settings)
-    return f"127.0.0.1:{attachment.metrics_port}" if attachment.alive() else None
+def _metrics_address(storage: Storage, attachment: LocalStore | None) -> str | None:
+    if attachment is None:
+        return storage.master_http
+    return f"127.0.0.1:{attachment.metrics_port}" if has_metrics(storage) and attachment.alive() else None
 
 
-def space_of(settings: Settings, attachment: LocalStore | None) -> Space | None:
+def space_of(storage: Storage, attachment: LocalStore | None) -> Space | None:
     """Ask the master now for this tenant's share. None if its figures cannot be read; the watch says why."""
-    address = _metrics_address(settings, attachment)
+    address = _metrics_address(storage, attachment)
     try:
-        return read_space(address, tenant_id=settings.tenant_id) if address else None
+        return read_space(address, tenant_id=storage.settings.tenant_id) if address else None
     except StoreError:
         return None
 

@@ -12,7 +12,7 @@ from kvledger.errors import StoreError
 from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake import tenant_check
-from kvledger.mooncake.host.devices import without_transfers
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.meter import Meter
 from kvledger.observe.store_size import capacities, say_store_size
@@ -24,6 +24,7 @@ from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
 from kvledger.scheduler.upkeep import Store
 from kvledger.settings.config import DEFAULT_PINNED_FRACTION, Settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers.kinds import tiers_of
 from kvledger.vllm_glue.engine import Engine
 from kvledger.vllm_glue.nan_outputs import watch_outputs
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 PREFETCH_SHARE = 0.25
+KEPT_SHARE = 0.25
 UNKNOWN_STORE_BYTES = 4 << 30
 WATCH_LIMIT_S = 300.0
 UNKNOWN_RUNNER = (
@@ -46,7 +48,7 @@ UNKNOWN_RUNNER = (
 
 def make_scheduler_side(
     vllm_config: "VllmConfig",
-    settings: Settings,
+    storage: Storage,
     plan: GroupPlan,
     keys: KeySpace,
     *,
@@ -62,22 +64,22 @@ def make_scheduler_side(
     Raises:
         StoreError: the engine loads, and its client for lookups cannot join the store.
     """
-    config, facts = vllm_config.kv_transfer_config, engine.facts
+    settings, config, facts = storage.settings, vllm_config.kv_transfer_config, engine.facts
     recompute_failed_loads(config)
     say_compression(settings, keys)
     say_secrets(settings, keys)
-    if settings.start_without_store and settings.is_direct:
+    if settings.start_without_store and storage.is_direct and not storage.is_local:
         logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
-    if attachment is None and (line := tenant_check.warning(settings)):
+    if not storage.is_local and (line := tenant_check.warning(storage)):
         logger.warning("kvledger: %s", line)
     meter = Meter(clock)
     health = store_health(settings, "lookups", clock)
-    tiers = start_tiers(connect, settings, health, meter)
+    tiers = start_tiers(connect, storage, health, meter)
     for watched in tiers:
         if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
-    size = say_store_size(settings, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
+    size = say_store_size(storage, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
         plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
@@ -86,15 +88,15 @@ def make_scheduler_side(
     if may_save and plan.groups and engine.has_core and not all(engine.ask_ranks(watch_outputs, (), WATCH_LIMIT_S)):
         logger.warning(UNKNOWN_RUNNER)
     lookups = None
-    if settings.enable_lookup or saves_prompts:  # an engine that only saves needs rechecks
-        own = without_transfers(settings)
+    if storage.loads or saves_prompts:  # an engine that only saves needs rechecks
+        own = storage.client(transfers=False)
         runs = attachment.alive if attachment else None
         try:
             client = join_for_engine(
                 connect, own, name="lookup", keys=keys, health=health, has_tiers=bool(tiers), local_store_runs=runs
             )
         except StoreError as error:
-            if settings.enable_lookup:
+            if storage.loads:
                 raise
             logger.warning("kvledger: until its restart, this engine notices late what the store has lost: %s", error)
         else:
@@ -103,7 +105,7 @@ def make_scheduler_side(
                 keys=keys,
                 shards=plan.num_shards,
                 chunk_blocks=settings.lookup_chunk_blocks,
-                has_disks=settings.has_disks,
+                has_disks=storage.has_ssd_tier,
                 tiers=tiers,
                 timeout_s=settings.lookup_timeout_s,
                 health=health,
@@ -112,20 +114,21 @@ def make_scheduler_side(
             )
             if_failed.callback(lookups.close, settings.shutdown_timeout_s)
     # A save waits for its step's output, and its report for a later step's output. A copy may miss one more step.
-    budget = pin_budget(settings, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
-    tells_of_space = has_metrics(settings, attachment) and not settings.has_disks  # the SSD tier takes the rest
+    budget = pin_budget(storage, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
+    tells_of_space = has_metrics(storage) and not storage.has_ssd_tier  # the SSD tier takes the rest
     has_writable_tier = any(watched.tier.is_writable for watched in tiers)
     limits_saves = may_save and tells_of_space and not has_writable_tier and can_limit(vllm_config, settings, plan)
     store = Store(
         tiers=tiers,
-        read_space=partial(space_of, settings, attachment),
+        read_space=partial(space_of, storage, attachment),
         tells_of_space=tells_of_space,
-        prefetch_blocks=prefetch_blocks(settings, plan, attachment) if tiers else 0,
+        prefetch_blocks=prefetch_blocks(storage, plan, attachment) if tiers else 0,
+        kept_bytes=kept_bytes(settings, attachment),
         limiting_bytes=size.memory_bytes if limits_saves else 0,
         size=size.text,
     )
     return side_class(
-        settings=SchedulerSetup(settings, engine, store),
+        settings=SchedulerSetup(storage, engine, store),
         plan=plan,
         keys=keys,
         ledger=make_ledger(settings, plan, PinTable(budget)),
@@ -147,20 +150,35 @@ def can_limit(vllm_config: "VllmConfig", settings: Settings, plan: GroupPlan) ->
     return has_one_group and vllm_config.parallel_config.pipeline_parallel_size == 1 and plan.stored_bytes > 0
 
 
-def prefetch_blocks(settings: Settings, plan: GroupPlan, attachment: LocalStore | None) -> int:
+def kept_bytes(settings: Settings, attachment: LocalStore | None) -> int:
+    """`max_kept_bytes`, or by default a share of the memory that the settings name."""
+    if settings.max_kept_bytes is not None:
+        return settings.max_kept_bytes
+    if attachment is None:
+        memory = settings.rank_segment_bytes or UNKNOWN_STORE_BYTES
+    else:
+        memory = attachment.segment_bytes if settings.has_auto_size else settings.segment_bytes
+    return int(KEPT_SHARE * memory)
+
+
+def prefetch_blocks(storage: Storage, plan: GroupPlan, attachment: LocalStore | None) -> int:
     """The budget of the prefetches. The master cannot evict these blocks, so they must leave room for saves."""
-    block_bytes = max(1, plan.stored_bytes)
+    settings, block_bytes = storage.settings, max(1, plan.stored_bytes)
     if settings.max_prefetch_bytes is not None:
         return settings.max_prefetch_bytes // block_bytes
-    memory = attachment.info.segment_bytes if attachment else capacities(settings).get("memory")
-    memory = memory or settings.global_segment_size or UNKNOWN_STORE_BYTES
+    memory = attachment.info.segment_bytes if attachment else capacities(storage).get("memory")
+    memory = memory or settings.rank_segment_bytes or UNKNOWN_STORE_BYTES
     return min(plan.num_blocks, int(PREFETCH_SHARE * memory / block_bytes))
 
 
-def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter: Meter) -> list[WatchedTier]:
+def start_tiers(connect: ConnectStore, storage: Storage, health: Health, meter: Meter) -> list[WatchedTier]:
     """Open the tiers for the lookups. Only this process logs what is wrong with a tier at the start."""
-    join = partial(join_store, connect, name="lookup old")
-    tiers = [WatchedTier(tier, settings, health.faults, meter) for tier in tiers_of(without_transfers(settings), join)]
+    settings = storage.settings
+
+    def join(old: Storage) -> StoreClient:
+        return join_store(connect, old.client(transfers=False), name="lookup old")
+
+    tiers = [WatchedTier(tier, settings, health.faults, meter) for tier in tiers_of(storage, join)]
     for watched in tiers:
         if settings.transfer_mode == "direct":
             logger.warning("kvledger: transfer_mode = 'direct' has no effect, because %s needs staging", watched.place)
@@ -171,7 +189,7 @@ def start_tiers(connect: ConnectStore, settings: Settings, health: Health, meter
     return tiers
 
 
-def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> int:
+def pin_budget(storage: Storage, plan: GroupPlan, usual_tokens: int = 0) -> int:
     """The most blocks that may be pinned at once: a share of the pool, but enough for the `usual_tokens` of healthy saves.
 
     With staged transfers, a pin lasts only for a copy, whatever the store does. So the budget always covers a request
@@ -180,13 +198,14 @@ def pin_budget(settings: Settings, plan: GroupPlan, usual_tokens: int = 0) -> in
     With direct transfers, a pin lasts for as long as the store hangs. So a request of full length and the null block
     must always fit beside the pins. The budget is at least 1, even if the pool is too small for that.
     """
+    settings = storage.settings
     if settings.max_pinned_blocks is not None:
         return min(settings.max_pinned_blocks, plan.num_blocks)
     share = int(plan.num_blocks * settings.max_pinned_fraction)
     if settings.max_pinned_fraction >= DEFAULT_PINNED_FRACTION:  # whoever lowers it prefers free blocks to saves
         share = max(share, plan.begun(usual_tokens))
     longest = plan.max_blocks_per_request
-    if not settings.is_direct:
+    if not storage.is_direct:
         return min(max(share, longest), plan.num_blocks - 1)
     return max(1, min(share, plan.num_blocks - 1 - longest))
 

@@ -18,7 +18,7 @@ from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.no_local_cache import NumberedMedia
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.write_policy import writes_back
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.vllm_glue.engine import Engine
 
 
@@ -30,7 +30,7 @@ class Context:
     runs.
     """
 
-    settings: Settings
+    storage: Storage
     plan: GroupPlan
     keys: KeySpace
     ledger: Ledger
@@ -40,6 +40,7 @@ class Context:
     recorder: TraceRecorder | None = None
 
     def __post_init__(self) -> None:
+        self.settings = self.storage.settings
         self.faults = faults = Faults("scheduler")
         self.writes_back = writes_back(self.settings, self.plan, self.engine.facts)
         self.options = Options(faults)

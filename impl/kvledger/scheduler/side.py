@@ -60,7 +60,7 @@ from kvledger.scheduler.saves import Handed, Saves
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
 from kvledger.scheduler.write_back import WriteBack
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.vllm_glue import writes
 from kvledger.vllm_glue.engine import Engine
 from kvledger.vllm_glue.patches import Events
@@ -81,7 +81,7 @@ SIBLING_LOADS = (
 class SchedulerSetup(NamedTuple):
     """The settings, and what the start has found out about vLLM and the store."""
 
-    given: Settings
+    storage: Storage
     engine: Engine
     store: Store
 
@@ -125,7 +125,7 @@ class SchedulerSide:
     ) -> None:
         engine, store = settings.engine, settings.store
         self._engine = engine
-        self._settings = settings.given
+        self._settings = settings.storage.settings
         self._plan = plan
         self.keys = keys
         self._agreement = keys.agreement
@@ -144,7 +144,7 @@ class SchedulerSide:
         """A step with so many tokens is quiet. None if the next step may have work."""
 
         self.meter = meter
-        context = Context(self._settings, plan, keys, ledger, engine, clock, meter, recorder)
+        context = Context(settings.storage, plan, keys, ledger, engine, clock, meter, recorder)
         self.blocks = context.blocks
         self.confirmed = context.confirmed
         self.observer = context.observer

@@ -43,6 +43,8 @@ class Store(NamedTuple):
     tells_of_space: bool
     """Whether the answer of `read_space` shows when the store begins to lose objects."""
     prefetch_blocks: int
+    kept_bytes: int
+    """`max_kept_bytes`, or its default."""
     limiting_bytes: float
     """For `SaveLimit`: the size of the memory at the engine's start, or 0 if no save shall be limited."""
     size: str
@@ -70,10 +72,10 @@ class Upkeep:
         self._in_uses = context.faults.contained("noting a use")
         self._in_accounts = context.faults.contained("the account of a request")
         # An engine that only saves uses its lookup thread for rechecks alone.
-        self._client = lookups.client if lookups is not None and settings.enable_lookup else None
+        self._client = lookups.client if lookups is not None and context.storage.loads else None
         self._turns = Turns(plan, context.names, context.options, decoded=settings.save_decode_cache)
         self._accounts = Accounts(context)
-        self.retention = Retention(context, self._turns, self._client)
+        self.retention = Retention(context, self._turns, self._client, store.kept_bytes)
         self.superseder: Superseder | None = None
         if plan.slides and (saves_prompts or lookups is not None):
             writable = [watched.tier for watched in store.tiers if watched.tier.is_writable]

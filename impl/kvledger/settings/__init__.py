@@ -1,3 +1,3 @@
-"""The settings, where each value comes from, and the supported releases."""
+"""The settings, where each value comes from, where the KV then lives, and the supported releases."""
 
 NAME = "MooncakeLedgerConnector"

@@ -8,7 +8,7 @@ import dataclasses
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 from kvledger.settings import config_values
 from kvledger.settings.declaration import Declaration, Group, Hits, SkippedUnless, declarations_of, setting
@@ -16,8 +16,6 @@ from kvledger.settings.secret_text import shown_path
 
 EXTRA_CONFIG = "kv_connector_extra_config"
 FROM_FILE, FROM_VARIABLE = "file ", "environment variable "
-_GIVEN_BY = (FROM_FILE, FROM_VARIABLE, EXTRA_CONFIG)
-"""How the sources begin that users write; the others say what kvledger concluded."""
 
 # The transports that some build of Mooncake's store has; the installed one is asked at start. Not among them: rpc_only,
 # which moves no bytes.
@@ -25,20 +23,20 @@ PROTOCOLS: tuple[str, ...] = ("tcp", "rdma", "efa", "nvlink", "nvlink_intra", "b
 PROTOCOLS += ("hip", "musa", "maca", "cxl", "cxi", "nvmeof", "sunrise_link")
 
 _PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
-_WITH_PORT = re.compile(r"^(\[.*\]|[^:]*):\d+$")
 
 _MIB = 1024**2
 _GIB = 1024**3
 FIRST_AUTO_SIZE = _GIB
 """The local store starts before the engine knows its cache, and cannot shrink. `auto` never wants less than this."""
 DEFAULT_PINNED_FRACTION = 0.5
-_STAGED_BLOCKS = 8
-"""Four for saves and four for loads: one block is copied while another moves, also beside a transfer that hangs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """All settings, typed. Build it with `load_settings`; building it directly checks nothing."""
+    """All settings as the user wrote them, typed. `Storage` says what follows from them in a running process.
+
+    Build it with `load_settings`; building it directly checks nothing.
+    """
 
     # The store: names of the in-tree connector's JSON file.
     master_server_address: str | None = setting(
@@ -105,7 +103,7 @@ class Settings:
         group=Group.CLUSTER,
         hits=Hits.KEPT,
     )
-    global_segment_size: int = setting(
+    global_segment_size: int | Literal["auto"] = setting(
         4 * _GIB,
         config_values.size_or_auto,
         "How much memory the local store has. Raise it if evictions are lowering the hit rate. With `auto`, the store "
@@ -143,8 +141,8 @@ class Settings:
     ssd_tier_dir: str | None = setting(
         None,
         config_values.optional(config_values.folder),
-        "The directory in which `kvledger store` keeps Mooncake's SSD tier when you run your own master. It defaults "
-        "to that command's `disk_dir`. Use the SSD tier if the engines cannot mount a shared volume.",
+        "The directory in which `kvledger store` keeps Mooncake's SSD tier when you run your own master. Use the "
+        "SSD tier if the engines cannot mount a shared volume.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )
@@ -655,14 +653,6 @@ class Settings:
         group=Group.LOGS,
         hits=Hits.KEPT,
     )
-    old_master_address: str | None = None
-    """The first address of "OLD to NEW". `master_server_address` then holds only the second address."""
-    has_auto_size: bool = False
-    """Whether `global_segment_size` was given as "auto". That field then holds the size with which the store starts."""
-    inherited_disk_size: int | None = None
-    """The local store's `disk_size`. It may be outdated, so it holds only for a disk tier that has no limit."""
-    found_disks: bool = False
-    """Whether the store has said at the engine's start that it has Mooncake's SSD tier."""
     sources: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
     ignored: tuple[str, ...] = dataclasses.field(default=(), repr=False, compare=False)
     """One line for each thing that was given and has no effect."""
@@ -673,14 +663,36 @@ class Settings:
         return self.master_server_address is None
 
     @property
-    def resolved_transfer_mode(self) -> Literal["staged", "direct"]:
-        """`transfer_mode` with `auto` decided. Direct transfers have not run on a GPU, so they are never the default.
+    def master(self) -> str | None:
+        """The master that is named. Of "OLD to NEW", the second address."""
+        return (self.master_server_address or "").rpartition(config_values.UPGRADE_WORD)[2] or None
 
-        Lower tiers take only host memory, so an engine with such a tier is always staged.
+    @property
+    def old_master(self) -> str | None:
+        """The first address of "OLD to NEW"."""
+        return (self.master_server_address or "").rpartition(config_values.UPGRADE_WORD)[0] or None
+
+    @property
+    def has_auto_size(self) -> bool:
+        return self.global_segment_size == "auto"
+
+    @property
+    def segment_bytes(self) -> int:
+        """`global_segment_size` as a number. With `auto`, the size with which the local store starts."""
+        return FIRST_AUTO_SIZE if self.global_segment_size == "auto" else self.global_segment_size
+
+    @property
+    def rank_segment_bytes(self) -> int:
+        """What one rank gives to the store: nothing if the local store or the storage nodes have the memory."""
+        return 0 if self.uses_local_store or self.mode == "standalone-store" else self.segment_bytes
+
+    @property
+    def asks_for_direct(self) -> bool:
+        """Whether transfers are direct, unless the engine inherits a disk tier (`Storage.is_direct`).
+
+        They have not run on a GPU, so they are never the default. Lower tiers take only host memory, so they need staging.
         """
-        return (
-            "staged" if self.transfer_mode == "auto" or self.disk_dir or self.old_master_address else self.transfer_mode
-        )
+        return self.transfer_mode == "direct" and not self.disk_dir and not self.old_master
 
     @property
     def objects_by_layer(self) -> bool:
@@ -691,88 +703,14 @@ class Settings:
         return self.transfer_mode == "direct" or (self.transfer_mode == "auto" and self.protocol != "tcp")
 
     @property
-    def is_direct(self) -> bool:
-        """Whether the store reads and writes KV blocks itself, without a staging slot between."""
-        return self.resolved_transfer_mode == "direct"
-
-    @property
-    def rank_segment_bytes(self) -> int:
-        """What one rank gives to the store: nothing when the local store or a standalone owner has the memory."""
-        if self.uses_local_store or self.mode == "standalone-store":
-            return 0
-        return self.global_segment_size
-
-    @property
-    def has_disks(self) -> bool:
-        """Whether the store has Mooncake's SSD tier, or is asked to have it."""
-        return self.enable_offload or self.found_disks
-
-    @property
-    def tier_dir(self) -> str | None:
-        """Where `kvledger store` with a master keeps Mooncake's SSD tier. `disk_dir` is the earlier spelling."""
-        return None if self.uses_local_store else self.ssd_tier_dir or self.disk_dir
-
-    @property
     def may_join_late(self) -> bool:
         """Direct transfers need their self-test on the KV blocks, which cannot run beside requests."""
         is_wanted = self.start_without_store and not self.require_store
-        return is_wanted and not self.uses_local_store and not self.is_direct
-
-    @property
-    def rank_buffer_bytes(self) -> int:
-        """Mooncake's client buffer in one rank. Only reads from disk need it, and RDMA locks its memory."""
-        wanted = self.has_disks or "local_buffer_size" in self.sources
-        return self.local_buffer_size if wanted else 0
-
-    @property
-    def kept_bytes(self) -> int:
-        """`max_kept_bytes`, or its default."""
-        return (self.global_segment_size // 4 or _GIB) if self.max_kept_bytes is None else self.max_kept_bytes
+        return is_wanted and not self.uses_local_store and not self.asks_for_direct
 
     def saves_as(self, kv_role: str | None) -> bool:
         """Whether an engine with this role saves. A consumer saves only its answers, and only if it is told to."""
         return kv_role != "kv_consumer" or self.save_decode_cache
-
-    def fitted_to(self, object_bytes: int) -> "Settings":
-        """The settings of a rank whose largest object has this size."""
-        return self.grown_to(max_batch_bytes=object_bytes, staging_bytes=_STAGED_BLOCKS * object_bytes)
-
-    def grown_to(self, **least: int) -> "Settings":
-        """Defaults grow to these sizes, and values that somebody gave stay."""
-        grown: dict[str, Any] = {
-            name: max(size, getattr(self, name)) for name, size in least.items() if name not in self.sources
-        }
-        return dataclasses.replace(self, **grown)
-
-    def attached_to(self, master_address: str) -> "Settings":
-        """The settings of a process that uses the local store whose master is at `master_address`."""
-        return dataclasses.replace(
-            self,
-            master_server_address=master_address,
-            mode="standalone-store",
-            global_segment_size=0,
-            max_kept_bytes=self.kept_bytes,
-            local_hostname="127.0.0.1",  # any other name would open the ports to other hosts
-            sources={**self.sources, "master_server_address": "local store"},
-        )
-
-    def of_old_store(self) -> "Settings":
-        """The settings of a second client in this process, which reads from the old store of an upgrade."""
-        return dataclasses.replace(
-            self,
-            master_server_address=self.old_master_address,
-            old_master_address=None,
-            # The first client has taken the port.
-            local_hostname=self.local_hostname and _WITH_PORT.sub(r"\1", self.local_hostname),
-        )
-
-    def written(self, name: str) -> object:
-        """The value of a setting as `load_settings` takes it."""
-        if name == "master_server_address" and self.old_master_address is not None:
-            return f"{self.old_master_address}{config_values.UPGRADE_WORD}{self.master_server_address}"
-        if name == "global_segment_size" and self.has_auto_size:
-            return config_values.AUTO
-        return getattr(self, name)
 
     def describe(self) -> list[str]:
         """One line per setting (name, value, source), and one for each thing that has no effect."""
@@ -782,9 +720,8 @@ class Settings:
         """One line for all settings that somebody changed, and one for each thing that has no effect."""
         changed: dict[str, list[str]] = {}
         for name, spec in SPECS.items():
-            source = self.sources.get(name, "")
-            if source.startswith(_GIVEN_BY) and getattr(self, name) != spec.default:
-                changed.setdefault(source, []).append(self._shown(name))
+            if name in self.sources and getattr(self, name) != spec.default:
+                changed.setdefault(self.sources[name], []).append(self._shown(name))
         groups = [f"{', '.join(settings)} ({source})" for source, settings in changed.items()]
         return ["; ".join(groups) or "all settings have their defaults", *self.ignored]
 
@@ -792,7 +729,7 @@ class Settings:
         """Name and value; without the password that a locator may carry."""
         if name == "secret_file" and self.secret_file is not None:
             return f"{name} = {shown_path(self.secret_file)!r}"
-        return f"{name} = {_PASSWORD.sub('…', repr(self.written(name)))}"
+        return f"{name} = {_PASSWORD.sub('…', repr(getattr(self, name)))}"
 
 
 SPECS: Mapping[str, Declaration] = declarations_of(Settings)

@@ -1,58 +1,46 @@
 """Checks that the settings fit together. `config_values.py` checks each value alone."""
 
-import dataclasses
-
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
 from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
 
+NO_AUTO_SIZE = "auto sizes only the local store, and master_server_address is set"
+"""With a master, a storage node knows no engine's cache, and a rank does not know what other ranks take of its host."""
 
-def consistent(settings: Settings) -> Settings:
-    """The settings with what follows from them. Raises ConfigError if two settings contradict each other."""
-    old, _, new = (settings.master_server_address or "").rpartition(config_values.UPGRADE_WORD)
-    if old:
-        settings = dataclasses.replace(settings, old_master_address=old, master_server_address=new)
-    settings = _check_store(settings)
+
+def check_consistency(settings: Settings) -> None:
+    """Raise ConfigError if two settings contradict each other."""
+    if settings.uses_local_store:
+        _check_local_store(settings)
+    if settings.mode != "standalone-store":  # the in-tree connector ignores the size in that mode, and so do we
+        # The files of Mooncake and SGLang have no mode: there a size of 0 says that others own the memory.
+        _check_size(settings, may_be_zero=not settings.uses_local_store and "mode" not in settings.sources)
     _check_transfers(settings)
-    return settings
+
+
+def check_storage_node(settings: Settings) -> None:
+    """Raise ConfigError if `kvledger store` cannot run with these settings. It contributes memory in any `mode`."""
+    _check_size(settings, may_be_zero=False)
+    if not settings.uses_local_store and settings.disk_dir and not settings.ssd_tier_dir:
+        remedy = (
+            "a storage node has no disk tier; for Mooncake's SSD tier, rename the setting to ssd_tier_dir, which keeps the "
+            "files. If disk_dir is meant for the engines, leave it out here"
+        )
+        raise _refuse(settings, "disk_dir", remedy)
 
 
 def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
-    return ConfigError(field, settings.written(field), remedy, settings.sources.get(field, "default"))
+    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field, "default"))
 
 
-def _check_store(settings: Settings) -> Settings:
-    if settings.uses_local_store:
-        _check_local_store(settings)
-    elif settings.has_auto_size:
-        settings = _without_auto_size(settings)
-    elif settings.global_segment_size == 0 and "mode" not in settings.sources:
-        # The files of Mooncake and SGLang have no mode: there a size of 0 says that others own the memory.
-        sources = {**settings.sources, "mode": "global_segment_size is 0"}
-        return dataclasses.replace(settings, mode="standalone-store", sources=sources)
-    if settings.mode == "standalone-store":
-        # The in-tree connector accepts a size here and ignores it; so do we, that a user can switch by one word.
-        sources = {**settings.sources, "global_segment_size": "0 in mode standalone-store"}
-        return dataclasses.replace(settings, global_segment_size=0, sources=sources)
-    if not settings.global_segment_size:
-        raise _refuse(
-            settings,
-            "global_segment_size",
-            "use a size above 0, or mode 'standalone-store' where others own the memory",
-        )
-    return settings
-
-
-def _without_auto_size(settings: Settings) -> Settings:
-    """With a master, an owner knows no engine's cache, and a rank does not know what other ranks take of its host."""
-    why = "auto sizes only the local store, and master_server_address is set"
-    if settings.mode != "standalone-store":
-        remedy = f"{why}; name the memory that each `kvledger store` or rank gives, such as 64GiB"
+def _check_size(settings: Settings, *, may_be_zero: bool) -> None:
+    if settings.has_auto_size and not settings.uses_local_store:
+        remedy = f"{NO_AUTO_SIZE}; name the memory that each `kvledger store` or rank gives, such as 64GiB"
         raise _refuse(settings, "global_segment_size", remedy)
-    source = settings.sources["global_segment_size"]
-    line = f"global_segment_size = 'auto' ({source}): ignored, {why}; give the memory owners a size"
-    return dataclasses.replace(settings, has_auto_size=False, ignored=(*settings.ignored, line))
+    if not settings.segment_bytes and not may_be_zero:
+        remedy = "use a size above 0, or mode 'standalone-store' where others own the memory"
+        raise _refuse(settings, "global_segment_size", remedy)
 
 
 def _check_local_store(settings: Settings) -> None:
@@ -89,7 +77,7 @@ def _check_transfers(settings: Settings) -> None:
             "direct transfers cannot encrypt KV, and secret_file is set; remove transfer_mode, or set it to 'staged'"
         )
         raise _refuse(settings, "transfer_mode", remedy)
-    if settings.integrity == "crc32c" and settings.is_direct:
+    if settings.integrity == "crc32c" and settings.asks_for_direct:
         raise _refuse(
             settings,
             "integrity",

@@ -7,13 +7,13 @@ The result is typed, in range and consistent. Nothing is ignored without a line 
 import difflib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
-from kvledger.settings.config import EXTRA_CONFIG, FIRST_AUTO_SIZE, FROM_FILE, FROM_VARIABLE, SPECS, Settings
-from kvledger.settings.consistency import consistent
+from kvledger.settings.config import EXTRA_CONFIG, FROM_FILE, FROM_VARIABLE, SPECS, Settings
+from kvledger.settings.consistency import NO_AUTO_SIZE, check_consistency
 from kvledger.settings.secret_text import HIDDEN
 
 CONFIG_PATH_VARIABLE = "MOONCAKE_CONFIG_PATH"
@@ -94,6 +94,20 @@ def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
     Raises:
         ConfigError: the first thing that cannot be used.
     """
+    return checked_settings(*read_sources(extra_config, environ))
+
+
+def checked_settings(values: Mapping[str, Any], sources: Mapping[str, str], ignored: Sequence[str]) -> Settings:
+    """The settings of what `read_sources` has found. Raises ConfigError if they contradict each other."""
+    settings = Settings(**values, sources=sources, ignored=tuple(ignored))
+    check_consistency(settings)
+    return settings
+
+
+def read_sources(
+    extra_config: Mapping[str, Any], environ: Mapping[str, str]
+) -> tuple[dict[str, Any], dict[str, str], list[str]]:
+    """The value and the source of each setting that is given, and a line for each thing that has no effect."""
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     services = _service_variables(environ)
@@ -108,9 +122,10 @@ def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
                 # The value of an unknown name may be another program's secret.
                 shown = f"{name} = {raw!r}" if name in SPECS or name in _WITHOUT_EFFECT else name
                 ignored.append(f"{shown} ({source}): ignored, {reason}")
-    if values.get("global_segment_size") == config_values.AUTO:
-        values |= {"global_segment_size": FIRST_AUTO_SIZE, "has_auto_size": True}
-    return consistent(Settings(**values, sources=sources, ignored=tuple(ignored)))
+    if values.get("global_segment_size") == config_values.AUTO and values.get("mode") == "standalone-store":
+        shown = f"global_segment_size = 'auto' ({sources['global_segment_size']})"
+        ignored.append(f"{shown}: ignored, {NO_AUTO_SIZE}; give the memory owners a size")
+    return values, sources, ignored
 
 
 def _service_variables(environ: Mapping[str, str]) -> list[str]:

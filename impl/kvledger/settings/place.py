@@ -18,7 +18,7 @@ from typing import Any
 from kvledger.errors import ConfigError, UnsupportedError
 from kvledger.keys import fingerprint
 from kvledger.settings.config import Settings
-from kvledger.settings.loading import MOONCAKE_VARIABLES, load_settings
+from kvledger.settings.loading import MOONCAKE_VARIABLES, checked_settings, load_settings, read_sources
 
 logger = logging.getLogger(__name__)
 
@@ -191,7 +191,7 @@ def decided(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> dict
         "place": dataclasses.asdict(HostId.here()),
         "process": _this_process(),
         "given": fingerprint(given),
-        "values": {name: settings.written(name) for name in settings.sources},
+        "values": {name: getattr(settings, name) for name in settings.sources},
         "sources": dict(settings.sources),
         "ignored": list(settings.ignored),
     }
@@ -226,10 +226,8 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
         values.pop(_OF_EACH_HOST, None)
         names = {"KVLEDGER_LOCAL_HOSTNAME", *(v for v, name in MOONCAKE_VARIABLES.items() if name == _OF_EACH_HOST)}
         own = {name: value for name, value in environ.items() if name in names}
-    settings = load_settings(values, own)
-    return dataclasses.replace(
-        settings, sources={**settings.sources, **made["sources"]}, ignored=tuple(made["ignored"])
-    )
+    values, sources, _ = read_sources(values, own)
+    return checked_settings(values, sources | made["sources"], made["ignored"])
 
 
 def check_store_is_here(extra_config: Mapping[str, Any], settings: Settings) -> None:

@@ -36,8 +36,8 @@ def children_of(config: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [child for child in children if isinstance(child, dict)] if isinstance(children, list) else []
 
 
-def check_transfer_config(config: Mapping[str, Any], settings: Settings, vllm_version: str) -> list[str]:
-    """Returns warnings. `config` is the engine's whole configuration, and `settings` are those of kvledger in it.
+def check_transfer_config(config: Mapping[str, Any], vllm_version: str, *, loads: bool) -> list[str]:
+    """Returns warnings. `config` is the engine's whole configuration, and `loads` says whether kvledger loads in it.
 
     Raises:
         SetupError: a failed load of kvledger would end its request.
@@ -46,7 +46,7 @@ def check_transfer_config(config: Mapping[str, Any], settings: Settings, vllm_ve
     if outer == NAME:
         return []  # alone, kvledger sets the policy itself
     policy = config.get("kv_load_failure_policy", "fail")
-    if settings.enable_lookup and policy != "recompute":
+    if loads and policy != "recompute":
         raise SetupError(
             field="kv_load_failure_policy",
             value=policy,

@@ -2,27 +2,27 @@
 
 from collections.abc import Callable
 
-from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
+from kvledger.settings.storage import Storage
 from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Tier
 from kvledger.tiers.old_store import Join, OldStore
 
 
-def disk_tier(settings: Settings) -> DiskTier | None:
-    """The disk tier, if `disk_dir` is set. Does not touch the disk."""
-    if settings.disk_dir is None:
+def disk_tier(storage: Storage) -> DiskTier | None:
+    """The disk tier, if there is one. Does not touch the disk."""
+    if storage.disk_dir is None:
         return None
-    return DiskTier(folder_path(settings.disk_dir), settings.disk_size, default_size=settings.inherited_disk_size)
+    return DiskTier(folder_path(storage.disk_dir), storage.settings.disk_size, default_size=storage.default_disk_size)
 
 
-KINDS: list[Callable[[Settings, Join], Tier | None]] = [
-    lambda settings, join: OldStore(settings.of_old_store(), join) if settings.old_master_address else None,
-    lambda settings, _: as_seen_by(settings.tenant_id, disk) if (disk := disk_tier(settings)) else None,
+KINDS: list[Callable[[Storage, Join], Tier | None]] = [
+    lambda storage, join: OldStore(storage.old_store(), join) if storage.old_master else None,
+    lambda storage, _: as_seen_by(storage.settings.tenant_id, disk) if (disk := disk_tier(storage)) else None,
 ]
-"""Each makes its tier without waiting, if the settings ask for it. A lookup asks the tiers in this order."""
+"""Each makes its tier without waiting, if the process has such a tier. A lookup asks the tiers in this order."""
 
 
-def tiers_of(settings: Settings, join: Join) -> list[Tier]:
-    return [tier for kind in KINDS if (tier := kind(settings, join))]
+def tiers_of(storage: Storage, join: Join) -> list[Tier]:
+    return [tier for kind in KINDS if (tier := kind(storage, join))]

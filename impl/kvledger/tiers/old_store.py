@@ -10,10 +10,10 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe, is_indeterminate, is_missing, is_store_down
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.ssd_parts import PartReader
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers.interface import Answer, Rows, Tier
 
-Join = Callable[[Settings], StoreClient]
+Join = Callable[[Storage], StoreClient]
 
 
 class OldStore(Tier):
@@ -22,12 +22,13 @@ class OldStore(Tier):
     is_disk = False
     is_writable = False
 
-    def __init__(self, settings: Settings, join: Join) -> None:
-        self.place = str(settings.master_server_address)
-        self._settings = settings
+    def __init__(self, storage: Storage, join: Join) -> None:
+        self.place = str(storage.master)
+        self._storage = storage
+        self._settings = storage.settings
         self._join = join
         self._client: StoreClient | None = None
-        self._buffers = PartReader(sys.maxsize, settings.quarantine_s)
+        self._buffers = PartReader(sys.maxsize, storage.settings.quarantine_s)
 
     def open(self) -> list[str]:
         """A plain socket asks first, because a set-up that fails stops every thread of the process for seconds."""
@@ -35,7 +36,7 @@ class OldStore(Tier):
             raise ConnectionError("its master does not answer")
         if self._buffers.quarantined_bytes() >= self._settings.staging_bytes:
             raise ConnectionError("its failed reads hold too much memory")
-        self._client = self._client or self._join(self._settings)
+        self._client = self._client or self._join(self._storage)
         return []
 
     def has_each(self, keys: Sequence[str]) -> list[bool]:

@@ -3,7 +3,6 @@
 import logging
 import os
 from collections.abc import Callable, Mapping
-from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -19,14 +18,13 @@ from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, connect_to_host
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.host.devices import for_current_gpu
+from kvledger.mooncake.host.devices import devices_of_this_gpu
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
-from kvledger.mooncake.master_metrics import http_address
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
 from kvledger.runtime.clock import running_time
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import expandable_variable
 from kvledger.tiers.kinds import tiers_of
 from kvledger.vllm_glue.shutdown import shutdown_budget_s
@@ -43,7 +41,7 @@ logger = logging.getLogger(__name__)
 
 def make_rank_side(
     vllm_config: "VllmConfig",
-    settings: Settings,
+    storage: Storage,
     plan: GroupPlan,
     keys: KeySpace,
     *,
@@ -64,13 +62,17 @@ def make_rank_side(
         tensor_rank=get_tensor_model_parallel_rank(),
         prefill_rank=get_pcp_group().rank_in_group,
     )
-    settings, name = for_current_gpu(settings), f"rank{rank}"
-    buffer_bytes = settings.rank_buffer_bytes
+    settings, name = storage.settings, f"rank{rank}"
+    devices, buffer_bytes = devices_of_this_gpu(settings), storage.rank_buffer_bytes
+
+    def join(old: Storage) -> StoreClient:
+        return join_store(connect, old.client(device_name=devices), buffer_bytes=buffer_bytes, name=f"{name} old")
+
     health = store_health(settings, f"rank {rank}", clock)
-    tiers = tiers_of(settings, partial(join_store, connect, buffer_bytes=buffer_bytes, name=f"{name} old"))
+    tiers = tiers_of(storage, join)
     client = join_for_engine(
         connect,
-        settings,
+        storage.client(device_name=devices),
         segment_bytes=settings.rank_segment_bytes,
         buffer_bytes=buffer_bytes,
         name=name,
@@ -83,9 +85,9 @@ def make_rank_side(
     try:
         if rank == 0 and self_tests and client.has_joined():
             self_test(client, keys)
-        shared = share_memory(attachment, settings, client, rank)
+        shared = share_memory(attachment, storage, client, rank)
         parts = RankParts(
-            settings=settings,
+            storage=storage,
             rank=rank,
             replicas=plan.replicas,
             whole_loads=plan.whole_loads,
@@ -98,7 +100,7 @@ def make_rank_side(
             tiers=tiers,
             states=plan.states,
             state_groups=frozenset(group.index for group in plan.groups if group.slides),
-            placement=make_placement(attachment, settings, client, rank // plan.replicas, shared),
+            placement=make_placement(storage, client, rank // plan.replicas, shared),
             load_threads=load_threads(settings, plan.num_ranks),
             ranks=plan.num_ranks * max(1, vllm_config.parallel_config.data_parallel_size_local),
             saves=settings.saves_as(vllm_config.kv_transfer_config.kv_role),
@@ -117,26 +119,29 @@ def register_caches(
     floats: Mapping[str, Floats],
 ) -> None:
     """The second step of the start: vLLM has allocated the KV cache."""
-    settings, keys = side.parts.settings, side.parts.keys
+    storage, keys = side.parts.storage, side.parts.keys
     stored = stored_layers(plan, kv_caches, keys.heads.per_shard if keys.heads is not None else 1)
     if plan.core_unit:
         check_copies(kv_caches, plan.num_blocks)
-    if settings.is_direct:
+    if storage.is_direct:
         for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
-            check_allocator(settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator)
+            check_allocator(
+                storage.settings.protocol, device_type, cumem=vllm_config.model_config.enable_cumem_allocator
+            )
             check_direct(device_type, installed_distribution())
     side.register(stored, plan.num_blocks, floats)
 
 
 def share_memory(
-    attachment: LocalStore | None, settings: Settings, client: StoreClient, rank: int
+    attachment: LocalStore | None, storage: Storage, client: StoreClient, rank: int
 ) -> SharedMemory | None:
     """The rank's shared memory with the store of its host. If the settings rule that out, log why and return None."""
+    settings = storage.settings
     if not settings.shared_memory:
         return None
     if settings.protocol != "tcp":
         obstacle = "that is only for tcp"
-    elif settings.is_direct or (settings.integrity == "off" and settings.secret_file is None):
+    elif storage.is_direct or (settings.integrity == "off" and settings.secret_file is None):
         obstacle = "that needs staged transfers with checksums"
     elif attachment is not None:
         return SharedMemory(client, attachment.connect_for_memory, f"rank {rank}")
@@ -149,23 +154,21 @@ def share_memory(
     return None
 
 
-def make_placement(
-    attachment: LocalStore | None, settings: Settings, client: StoreClient, shard: int, shared: SharedMemory | None
-) -> Placement | None:
+def make_placement(storage: Storage, client: StoreClient, shard: int, shared: SharedMemory | None) -> Placement | None:
     """The object that chooses a storage node for each save, or None if there is nothing to choose.
 
     The storage nodes of a local store all end together, so a choice among them would protect no hit.
     """
-    if attachment is not None or settings.preferred_segment or settings.master_http == "off":
+    if storage.is_local or storage.settings.preferred_segment or storage.settings.master_http == "off":
         return None
-    if address := http_address(settings):
-        return Placement(address, client, shard, shared.owners if shared else frozenset)
+    if storage.master_http:
+        return Placement(storage.master_http, client, shard, shared.owners if shared else frozenset)
     if shard == 0:
         logger.info(UNPLACED, "the master is not at its default port, so the port of its metrics is unknown")
     return None
 
 
-def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bool) -> None:
+def check_sleep_mode(vllm_config: "VllmConfig", *, is_direct: bool, tells: bool) -> None:
     """Refuse direct transfers with sleep mode, unless vLLM `tells` connectors of a sleep (0.33 on).
 
     Sleep mode puts other memory at the addresses of the KV cache. Direct transfers would go on with the memory that was
@@ -174,10 +177,10 @@ def check_sleep_mode(settings: Settings, vllm_config: "VllmConfig", *, tells: bo
     Raises:
         ConfigError: direct transfers with sleep mode, and a vLLM that says nothing.
     """
-    if vllm_config.model_config.enable_sleep_mode and settings.is_direct and not tells:
+    if vllm_config.model_config.enable_sleep_mode and is_direct and not tells:
         raise ConfigError(
             field="transfer_mode",
-            value=settings.transfer_mode,
+            value="direct",
             remedy="direct transfers do not survive sleep mode with this vLLM; set transfer_mode to staged, install vLLM "
             "0.33 or later, or start without --enable-sleep-mode",
         )

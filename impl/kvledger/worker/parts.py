@@ -18,12 +18,12 @@ from kvledger.protocol import RankLedger
 from kvledger.runtime.health import Health
 from kvledger.runtime.silence import Silence
 from kvledger.runtime.times import FENCE_SHARE, SLOT_SHARE
-from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.watched_tier import WatchedTier
 from kvledger.worker.fence import Fence, record_fence
-from kvledger.worker.memory.budget import beside_gpu
+from kvledger.worker.memory.budget import beside_gpu, budget_for
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.copy_loop import Unusable
 from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
@@ -57,7 +57,7 @@ class RankParts:
     that share this host's memory.
     """
 
-    settings: Settings
+    storage: Storage
     rank: int
     keys: KeySpace
     client: StoreClient
@@ -76,12 +76,13 @@ class RankParts:
     ranks: int = 1
 
     def __post_init__(self) -> None:
+        self.settings = self.storage.settings
         settings, faults, clock = self.settings, self.health.faults, self.clock
-        if settings.is_direct and (self.keys.secrets or self.tiers):
+        if self.storage.is_direct and (self.keys.secrets or self.tiers):
             raise ConfigError(
                 "transfer_mode", "direct", "direct transfers cannot encrypt objects or use tiers; set it to staged"
             )
-        stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if settings.is_direct else 0.0)
+        stuck_after_s = settings.transfer_timeout_s + (settings.quarantine_s if self.storage.is_direct else 0.0)
         self.ledger = LockedRankLedger(
             RankLedger(rank=self.rank, stuck_after_s=stuck_after_s, quarantine_s=settings.quarantine_s), clock
         )
@@ -111,21 +112,21 @@ class RankParts:
             for layout in objects.layouts.values():
                 layout.streams = streams
         self._log_layouts(objects)
-        settings = self.settings.fitted_to(row_bytes)
-        if self.settings.is_direct:
-            return DirectThreads(settings, context, fence_of)
-        tier_bytes = 0
+        budget = budget_for(self.settings, row_bytes)
+        if self.storage.is_direct:
+            return DirectThreads(self.settings, budget, context, fence_of)
         if objects.largest.via_buffer:
-            settings, tier_bytes = beside_gpu(settings, self.ranks, tiers=len(self.watched_tiers))
+            budget = beside_gpu(budget, self.settings, self.ranks, tiers=len(self.watched_tiers))
         for tier in self.watched_tiers:
             tier.start()
         return StagedThreads(
-            settings,
+            self.settings,
+            budget,
             context,
             fence_of,
             self.load_threads,
             saves=self.saves,
-            tier_bytes=tier_bytes,
+            loads=self.storage.loads,
             is_loading=is_loading,
         )
 
@@ -153,8 +154,8 @@ class RankParts:
             rank=self.rank,
             replicas=self.replicas,
             state_groups=self.state_groups,
-            one_pass={} if self.settings.is_direct else self._one_pass(layouts),
-            nan_checks={} if self.settings.is_direct else nan_checks,
+            one_pass={} if self.storage.is_direct else self._one_pass(layouts),
+            nan_checks={} if self.storage.is_direct else nan_checks,
         )
 
     def _one_pass(self, layouts: Mapping[int, CacheLayout]) -> dict[CacheLayout, OnePass]:
@@ -210,7 +211,7 @@ class RankParts:
                 "kvledger rank %d: cache group %d uses %s transfers%s, with %s",
                 self.rank,
                 group,
-                self.settings.resolved_transfer_mode,
+                "direct" if self.storage.is_direct else "staged",
                 " that copy and check in one pass" if layout in objects.one_pass else "",
                 f"a scan for NaN in {nan_check.layer}" if nan_check else "no scan for NaN",
             )

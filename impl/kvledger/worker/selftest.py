@@ -40,9 +40,9 @@ STORE_FRACTION = 1 / 64
 
 def batch_bytes(settings: Settings, ranks: int) -> int:
     """How much one rank may put. In a full store, these bytes evict objects."""
-    if not settings.global_segment_size:  # other processes own the memory, and its size is unknown
+    per_rank = settings.segment_bytes // ranks if settings.uses_local_store else settings.rank_segment_bytes
+    if not per_rank:  # other processes own the memory, and its size is unknown
         return MOST_BYTES
-    per_rank = settings.global_segment_size // ranks if settings.uses_local_store else settings.global_segment_size
     return min(MOST_BYTES, int(per_rank * STORE_FRACTION))
 
 

@@ -401,7 +401,7 @@ class RankSide:
 
     def _give_up(self, load: Job) -> bool:
         """End the request's wait for a load that has started. False if the load is over, or about to be."""
-        if not self._settings.is_direct:
+        if not self.parts.storage.is_direct:
             return self._ledger.give_up(load.job_id)
         abandoned = self._ledger.abandon(load.job_id)
         if abandoned:
@@ -516,5 +516,5 @@ class RankSide:
     def _give_up_thread(self, thread: WorkerThread[Any]) -> None:
         """Give up a thread that is still inside a call at shutdown. A staged call can reach only its slot, so its jobs may end."""
         logger.warning("rank %d: the thread %s is still inside a store call at shutdown", self._rank, thread.name)
-        if not self._settings.is_direct:
+        if not self.parts.storage.is_direct:
             self._count_stuck(sum(self._ledger.give_up(job_id) for job_id in running_jobs(thread)))

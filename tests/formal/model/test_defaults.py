@@ -18,11 +18,11 @@ FAMILIES = {"windows", "replicas"}
 
 def in_use(settings: Settings) -> set[str]:
     chosen = {
-        settings.resolved_transfer_mode: True,
+        "direct" if settings.asks_for_direct else "staged": True,
         "loads": settings.enable_lookup,
         "retries": settings.max_store_attempts > 1,
         "other sizes": settings.share_tp != "off",
-        "checksums": settings.integrity != "off" and not settings.is_direct,
+        "checksums": settings.integrity != "off" and not settings.asks_for_direct,
     }
     return ALWAYS | {name for name, on in chosen.items() if on}
 

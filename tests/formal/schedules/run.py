@@ -25,6 +25,7 @@ from kvledger.local_store import memory_files, shared_memory
 from kvledger.protocol import Job, Kind
 from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.worker import parts as rank_parts
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory import staging
@@ -163,7 +164,7 @@ class Run:
             exits.callback(self._close_file, shared)
             turns.meddle = self.store.churn
         self.rank = BareRank(
-            self._settings(),
+            Storage.at_master(self._settings()),
             self.keys,
             self.store,
             {"layer": self._cache},

@@ -7,11 +7,11 @@ import pytest
 from harness.driver import Driver
 from harness.model import default_model
 from harness.plan import ONE_THREAD_PER_RANK, Plan
-from kvledger.local_store.attachment import list_keys
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
-from kvledger.settings.loading import load_settings
 from tests.support.disks import QUICK_TIER, disk_store, without_self_tests
 from tests.support.families import make_family
+from tests.support.storage import storage_of
 
 pytestmark = pytest.mark.usefixtures("forked_engines")
 
@@ -43,7 +43,7 @@ def test_objects_of_two_ranks_are_right_after_eviction_to_disk(tmp_path, monkeyp
         assert runs[role]["tokens"] == runs["reference"]["tokens"]
 
     with disk_store(tmp_path, "--enable_offload=true") as store, contextlib.ExitStack() as owners:
-        settings = load_settings(SETTINGS | {"master_server_address": store.master_address}, {})
+        settings = storage_of(SETTINGS | {"master_server_address": store.master_address}).client()
         for name in ("first", "second"):
             owners.callback(MooncakeClient.connect(settings, segment_bytes=16 << 20, name=name).close, 5.0)
         keys = without_self_tests(list_keys(store.metrics_port))

@@ -20,6 +20,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.mooncake.selftest import self_test
 from kvledger.runtime.background import call_within
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from tests.real.gpu import scenarios
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
@@ -48,18 +49,22 @@ def cluster(simulated, tmp_path_factory):
         yield running
 
 
-def settings_of(cluster, **more):
+def storage_on(cluster, **more):
     given = {"master_server_address": cluster.master_address, "global_segment_size": 0, "staging_bytes": "64MiB"}
-    return load_settings(given | more, {})
+    return Storage.at_master(load_settings(given | more, {}))
 
 
 @contextlib.contextmanager
 def rank_on(cluster, keys, **more):
-    settings = settings_of(cluster, **more)
+    storage = storage_on(cluster, **more)
     client = join_for_engine(
-        MooncakeClient.connect, settings, name="rank1", keys=keys, late_test=lambda joined: self_test(joined, keys)
+        MooncakeClient.connect,
+        storage.client(),
+        name="rank1",
+        keys=keys,
+        late_test=lambda joined: self_test(joined, keys),
     )
-    rank = BareRank(settings, keys, client, make_caches("cuda", None, LAYERS, SHAPE), BLOCKS)
+    rank = BareRank(storage, keys, client, make_caches("cuda", None, LAYERS, SHAPE), BLOCKS)
     with contextlib.closing(rank.side):
         yield rank
 
@@ -94,7 +99,7 @@ def test_a_process_that_only_looks_up_needs_no_gpu(simulated, mooncake, cluster,
     """Like the scheduler's process, this thread has no CUDA context."""
 
     def look_up():
-        client = join_for_engine(MooncakeClient.connect, settings_of(cluster), name="lookup", keys=keys)
+        client = join_for_engine(MooncakeClient.connect, storage_on(cluster).client(), name="lookup", keys=keys)
         key = keys.absent_key()
         answers = [client.exists([key]), client.probe([key]), [client.put_empty(key)], client.remove([key])]
         client.close(HANG_S)

@@ -23,6 +23,7 @@ from kvledger.mooncake.host.installed import master_binary
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.protocol import Job, Kind, Report, Result
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.worker.selftest import check_round_trip
 from tests.support.cuda import device as simulated
 
@@ -78,11 +79,13 @@ class Rank(BareRank):
         store = {"master_server_address": MASTER, "protocol": "rdma", "mode": "standalone-store"}
         own = {"transfer_mode": mode, "staging_bytes": "32MiB", "max_batch_bytes": "8MiB", "quarantine_s": 5.0}
         patient = {"silence_timeout_s": 30.0}  # an emulated guest on a busy host must not look like a frozen owner
-        settings = load_settings(store | own | patient, {})
-        client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=settings.rank_buffer_bytes, name=mode)
+        storage = Storage.at_master(load_settings(store | own | patient, {}))
+        client = MooncakeClient.connect(
+            storage.client(), segment_bytes=0, buffer_bytes=storage.rank_buffer_bytes, name=mode
+        )
         self.cache = torch.randint(1, 256, (8, 16, 2, 16, 256), dtype=torch.uint8).to(device)
         layers = {f"layer{n}": layer for n, layer in enumerate(self.cache)}
-        super().__init__(settings, KEYS, client, layers, TARGETS.stop)
+        super().__init__(storage, KEYS, client, layers, TARGETS.stop)
 
     def self_test(self) -> int:
         return check_round_trip(self.threads, 1 << 20, "rdma", LIMIT_S)

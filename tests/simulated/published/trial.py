@@ -31,6 +31,7 @@ from kvledger.tiers.disk.tier import DiskTier
 from tests.simulated.published.catalog import ENGRAM, MODELS, Deployment
 from tests.simulated.published.engine import Engine, child_of
 from tests.simulated.published.model import Model, build_model, engine_config
+from tests.support.storage import client_at
 
 KEYS_PER_QUERY = 50
 TURN_TOKENS = 3
@@ -196,7 +197,7 @@ class Objects:
     def __init__(self) -> None:
         store = show_local_store(load_settings({}, os.environ))
         self._port = store.metrics_port
-        settings = load_settings({}, {}).attached_to(store.master_address)
+        settings = client_at(store.master_address)
         self._client = MooncakeClient.connect(settings, segment_bytes=0, buffer_bytes=0, name="trial")
 
     def keys_by_group(self) -> dict[int, list[str]]:

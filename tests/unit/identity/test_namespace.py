@@ -27,6 +27,7 @@ from kvledger.identity.namespace import build_keys, engine_facts, namespace_fact
 from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import Storage
 from kvledger.vllm_glue.compat import CacheGroup, LayerKind
 from tests.support.plans import full, make_plan
 from tests.support.secret_files import FIRST, write_secrets
@@ -76,8 +77,12 @@ def device(monkeypatch) -> Fields:
     return device
 
 
+def keys_of(config, cache, plan, settings, *more, **named):
+    return build_keys(config, cache, plan, Storage.at_master(settings), *more, **named)
+
+
 def engine(*, groups=(1,), heads=None, settings=None, layers=(), **changed: Any) -> tuple[Any, ...]:
-    """The arguments of `build_keys`."""
+    """The arguments of `namespace_facts`."""
     parts: dict[str, dict[str, Any]] = {
         "cache": {"cache_dtype": "auto", "prefix_caching_hash_algo": "sha256", "kv_cache_dtype_skip_layers": []},
         "attention": {"backend": None, "indexer_kv_dtype": "auto", "backend_per_kind": {}},
@@ -179,12 +184,12 @@ def test_facts_of_a_draft_model(own):
 )
 def test_the_key_space_follows_groups_and_settings(groups, settings, expected):
     given = engine(groups=groups, settings=settings, heads=Heads(2, 1))
-    assert build_keys(*given) == KeySpace(namespace=fingerprint(namespace_facts(*given)), heads=Heads(2, 1), **expected)
+    assert keys_of(*given) == KeySpace(namespace=fingerprint(namespace_facts(*given)), heads=Heads(2, 1), **expected)
 
 
 def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplog):
     with caplog.at_level(logging.DEBUG, logger="kvledger.identity.namespace"):
-        keys = build_keys(*engine())
+        keys = keys_of(*engine())
     info, debug = (r for r in caplog.records if r.name == "kvledger.identity.namespace")
     assert (info.levelno, debug.levelno) == (logging.INFO, logging.DEBUG)
     assert '"dtype": "torch.float32"' in debug.getMessage()
@@ -207,7 +212,7 @@ def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplo
 )
 def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_the_configuration(rewritten):
     rank = engine(**rewritten)
-    assert build_keys(*engine(), of_ranks=engine_facts(rank[0], Settings())) == build_keys(*rank)
+    assert keys_of(*engine(), of_ranks=engine_facts(rank[0], Settings())) == keys_of(*rank)
 
 
 def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_a_configuration_without_a_file():
@@ -216,8 +221,8 @@ def test_the_scheduler_has_the_keys_of_a_rank_whose_model_has_edited_a_configura
     scheduler.model = rank.model = "org/elsewhere"
     rank.hf_config.rope_parameters["rope_type"] = "deepseek_yarn"
     own, theirs = (engine(model_config=m, settings={"weights_version": "1"}) for m in (scheduler, rank))
-    assert build_keys(*own) != build_keys(*theirs)
-    assert build_keys(*own, of_ranks=engine_facts(theirs[0], theirs[3])) == build_keys(*theirs)
+    assert keys_of(*own) != keys_of(*theirs)
+    assert keys_of(*own, of_ranks=engine_facts(theirs[0], theirs[3])) == keys_of(*theirs)
 
 
 def test_only_the_paths_of_a_peer_group_do_not_count():
@@ -270,7 +275,7 @@ def test_start_lines_are_equal_exactly_if_vllm_computes_equal_block_hashes(monke
         if seed:
             monkeypatch.setenv("PYTHONHASHSEED", seed)
         kv_cache_utils.init_none_hash(get_hash_fn_by_name(function))
-        namespaces.add(build_keys(*engine(cache={"prefix_caching_hash_algo": function})).namespace)
+        namespaces.add(keys_of(*engine(cache={"prefix_caching_hash_algo": function})).namespace)
         starts.append((caplog.records[-1], (function, kv_cache_utils.NONE_HASH)))
     for (line, hashes), (other_line, other_hashes) in itertools.combinations(starts, 2):
         promised = line.getMessage() == other_line.getMessage() and line.levelno == logging.INFO
@@ -285,5 +290,5 @@ def test_an_engine_that_stores_each_ranks_copy_has_other_keys():
 def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets(tmp_path):
     config, cache, plan, settings, _ = engine(settings={"secret_file": write_secrets(tmp_path / "secret", FIRST)})
     plan = replace(plan, groups=(replace(plan.groups[0], replicas=2),))
-    keys = build_keys(config, cache, plan, settings, secrets=(Secret(FIRST),))
+    keys = keys_of(config, cache, plan, settings, secrets=(Secret(FIRST),))
     assert (keys.copies, keys.secrets) == (((1, 2),), (Secret(FIRST),))

@@ -59,7 +59,7 @@ def test_the_variables_of_mooncake_win(opened, tmp_path):
     given = {LIMIT: str(GIB), "MOONCAKE_DISK_EVICTION_HIGH_WATERMARK_RATIO": "0.85", BUFFER: "7"}
     assert opened(environ := dict(given), disk_size="4GiB").size == GIB
     assert environ == given | {"MOONCAKE_OFFLOAD_TOTAL_SIZE_LIMIT_BYTES": str(GIB)}
-    assert disk_root(load_settings(CLUSTER | {"disk_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
+    assert disk_root(load_settings(CLUSTER | {"ssd_tier_dir": "/ours"}, {}), {VARIABLE: str(tmp_path)}) == tmp_path
     assert disk_root(load_settings({}, {}), {VARIABLE: str(tmp_path)}) is None
 
 

@@ -13,6 +13,7 @@ from kvledger.mooncake.join import join_for_engine
 from kvledger.mooncake.reconnecting import ReconnectingClient
 from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from tests.support.limits import HANG_S
 
 
@@ -88,9 +89,9 @@ def client(lease, made, monkeypatch):
         return made[-1]
 
     monkeypatch.setattr(ReconnectingClient, "start", lambda _: None)
-    own = load_settings({}, {})
+    own = Storage(settings=load_settings({}, {}), master=lease.master_address).client()
     return join_for_engine(
-        rejoining(connect, lease, own), own, segment_bytes=0, buffer_bytes=0, name="test", local_store_runs=lease.alive
+        rejoining(connect, lease), own, segment_bytes=0, buffer_bytes=0, name="test", local_store_runs=lease.alive
     )
 
 

@@ -11,8 +11,8 @@ from kvledger.errors import StoreError
 from kvledger.mooncake import native, ssd_parts
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.ssd_parts import Part, PartReader
-from kvledger.settings.loading import load_settings
 from tests.support.clock import FakeClock
+from tests.support.storage import client_at
 
 OBJECT = b"12345678"
 
@@ -112,6 +112,6 @@ def test_after_an_exception_the_buffer_rests_for_the_whole_quarantine_and_outliv
 @pytest.mark.parametrize(("buffer_bytes", "max_bytes"), [(64, 64), (0, 32 << 20)])
 def test_a_client_gives_its_reader_the_size_of_its_buffer_and_the_quarantine(monkeypatch, buffer_bytes, max_bytes):
     monkeypatch.setattr(native, "PartReader", made := mock.create_autospec(PartReader))
-    settings = load_settings({"local_buffer_size": "32MiB", "quarantine_s": 777}, {})
+    settings = client_at("127.0.0.1:1", local_buffer_size="32MiB", quarantine_s=777)
     native.MooncakeClient(mock.Mock(), settings, segment_bytes=0, buffer_bytes=buffer_bytes, name="rank0")
     made.assert_called_once_with(max_bytes, 777)

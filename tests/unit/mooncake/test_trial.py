@@ -5,7 +5,7 @@ import os
 import pickle
 import subprocess
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from unittest import mock
 
 import pytest
@@ -14,9 +14,11 @@ from kvledger.errors import StoreError
 from kvledger.mooncake import trial
 from kvledger.runtime.background import LateError
 from kvledger.runtime.times import TRIAL_TIMEOUT_S
+from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from tests.support.storage import client_at
 
-SETTINGS = load_settings({}, {})
+SETTINGS = client_at("127.0.0.1:1")
 
 
 @pytest.fixture
@@ -38,7 +40,8 @@ def test_the_child_gets_the_settings_and_imports_only_from_its_parents_path(run,
     monkeypatch.setenv("INHERITED", "yes")
     run('echo "$1 $PYTHONPATH $INHERITED" > seen')
     assert (tmp_path / "seen").read_text() == "-P /one:/two yes\n"
-    assert pickle.loads((tmp_path / "given").read_bytes()) == asdict(SETTINGS)
+    given = pickle.loads((tmp_path / "given").read_bytes())
+    assert Settings(**given) == replace(SETTINGS.written, master_http=None)
 
 
 @pytest.mark.parametrize(

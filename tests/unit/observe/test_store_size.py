@@ -1,13 +1,14 @@
 """The start line about the store's size."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.mooncake.host import memory
 from kvledger.observe.store_size import say_store_size
-from kvledger.settings.loading import load_settings
+from tests.support.storage import storage_of
 
 GROUP = Group(index=0, block_size=16, layer_names=("a",))
 PLAN = GroupPlan(
@@ -29,7 +30,7 @@ def test_the_store_is_compared_with_the_cache_and_the_advised_size_is_enough(
     gibibytes, text, warning, caplog, monkeypatch
 ):
     monkeypatch.setattr(memory, "memory_available", lambda: 1 << 40)
-    assert text in say_store_size(load_settings({}, {}), PLAN, gibibytes << 30).text
+    assert text in say_store_size(storage_of(), PLAN, gibibytes << 30).text
     assert len(caplog.records) == bool(warning)
     assert warning in caplog.text
 
@@ -38,17 +39,17 @@ def test_the_store_is_compared_with_the_cache_and_the_advised_size_is_enough(
 def test_each_advised_size_fits_beside_the_engine_and_ends_the_warning(left, caplog, monkeypatch):
     monkeypatch.setattr(memory, "memory_available", lambda: int(left * (1 << 30)))
     monkeypatch.setattr("kvledger.observe.store_size.shared_in_use", lambda: 0)
-    say_store_size(load_settings({}, {}), PLAN, 1 << 30)
+    say_store_size(storage_of(), PLAN, 1 << 30)
     (warning,) = caplog.messages
     caplog.clear()
     sizes = re.findall(r"(?:resize|global_segment_size to) (\d+)GiB", warning)
     for size in sizes:
         memory.check_segment(int(size) << 30, beside_engine=True)
-        say_store_size(load_settings({}, {}), PLAN, int(size) << 30)
+        say_store_size(storage_of(), PLAN, int(size) << 30)
     assert not caplog.records
     assert bool(sizes) == (left >= 200)
     (disk,) = re.findall(r"disk tier of (\d+) GiB", warning)
-    say_store_size(load_settings({"disk_dir": "/disk"}, {}), PLAN, 1 << 30, int(disk) << 30)
+    say_store_size(storage_of({"disk_dir": "/disk"}), PLAN, 1 << 30, int(disk) << 30)
     assert not caplog.records
 
 
@@ -60,11 +61,11 @@ def test_each_advised_size_fits_beside_the_engine_and_ends_the_warning(left, cap
     ],
 )
 def test_the_line_names_the_store_its_disk_tier_and_its_encryption(values, described):
-    settings = load_settings(values, {}).attached_to("127.0.0.1:1")
-    assert f"of memory (local store at 127.0.0.1:1, {described})." in say_store_size(settings, PLAN, 151 << 30).text
+    storage = replace(storage_of(values), master="127.0.0.1:1")
+    assert f"of memory (local store at 127.0.0.1:1, {described})." in say_store_size(storage, PLAN, 151 << 30).text
 
 
 def test_a_disk_counts(caplog):
-    size = say_store_size(load_settings({"disk_dir": "/disk"}, {}), PLAN, 4 << 30, 200 << 30)
+    size = say_store_size(storage_of({"disk_dir": "/disk"}), PLAN, 4 << 30, 200 << 30)
     assert "and about 1,523,712 in 200.00 GiB of disk" in size.text
     assert not caplog.records

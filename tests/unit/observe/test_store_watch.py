@@ -11,11 +11,12 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.mooncake.master_metrics import http_address, read_space
+from kvledger.mooncake.master_metrics import read_space
 from kvledger.observe import metrics, store_watch
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
 from tests.support.limits import HANG_S
+from tests.support.storage import storage_of
 
 PAGE = b"HTTP/1.0 200 OK\r\n\r\nmaster_total_capacity_bytes 100\n"
 
@@ -52,7 +53,7 @@ def answering(*answers: Iterable[bytes]) -> Iterator[str]:
     ],
 )
 def test_the_address_is_guessed_only_for_a_master_at_its_default_port(master, setting, address):
-    assert http_address(load_settings({"master_server_address": master, "master_http": setting}, {})) == address
+    assert storage_of({"master_server_address": master, "master_http": setting}).master_http == address
 
 
 @pytest.mark.parametrize("value", [9003, "alpha", "http://alpha:9003", "alpha:99999"])

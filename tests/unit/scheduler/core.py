@@ -17,10 +17,10 @@ from kvledger.observe.meter import Meter
 from kvledger.protocol import NO_BLOCK
 from kvledger.scheduler.side import SchedulerSetup, SchedulerSide
 from kvledger.scheduler.upkeep import Store
-from kvledger.settings.loading import load_settings
 from kvledger.vllm_glue.engine import Engine
 from tests.support import ledgers, plans
 from tests.support.clock import FakeClock
+from tests.support.storage import storage_of
 
 BLOCK, TABLE_BLOCKS, POOL_BLOCKS = 4, 6, 80
 FULL = plans.full()
@@ -28,7 +28,9 @@ WINDOW = plans.sliding(window=5)
 LAST_WINDOW = replace(WINDOW, only_last_window=True)
 STATE = replace(plans.sliding(window=1), recurrent=True)
 SECOND_STATE = replace(STATE, index=2)
-NO_STORE = Store(tiers=(), read_space=lambda: None, tells_of_space=False, prefetch_blocks=0, limiting_bytes=0, size="")
+NO_STORE = Store(
+    tiers=(), read_space=lambda: None, tells_of_space=False, prefetch_blocks=0, kept_bytes=0, limiting_bytes=0, size=""
+)
 
 
 def hash_at(end):
@@ -59,7 +61,7 @@ class Core:
         self.tables = {}
         self.in_flight = []
         self.side = SchedulerSide(
-            settings=SchedulerSetup(load_settings({"save_decode_cache": decoded}, {}), engine, NO_STORE),
+            settings=SchedulerSetup(storage_of({"save_decode_cache": decoded}), engine, NO_STORE),
             plan=self.plan,
             keys=KeySpace(namespace="n", group=None),
             ledger=ledgers.make_ledger(max_pinned_blocks=most_pins),

@@ -16,6 +16,7 @@ from kvledger.errors import ConfigError
 from kvledger.settings import loading
 from kvledger.settings.config import Settings, reference
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 
 GIB = 1024**3
 VLLM = Path(vllm.distributed.__file__).parent
@@ -39,7 +40,7 @@ def refused(extra: Mapping[str, Any], environ: Mapping[str, str] | None = None) 
 def test_no_configuration_is_the_embedded_store() -> None:
     settings = load_settings({}, {})
     assert settings.uses_local_store
-    assert (settings.protocol, settings.resolved_transfer_mode) == ("tcp", "staged")
+    assert (settings.protocol, settings.asks_for_direct) == ("tcp", False)
     assert (settings.global_segment_size, settings.rank_segment_bytes) == (4 * GIB, 0)
     assert (settings.lookup_async, settings.enable_lookup) == (True, True)
     assert not settings.save_decode_cache
@@ -234,7 +235,6 @@ def test_variables_of_a_kubernetes_service_do_not_stop_a_start() -> None:
     lines = [line for line in settings.describe() if "Kubernetes" in line]
     assert len(lines) == 1
     assert all(variable in lines[0] for variable in KUBERNETES)
-    assert lines == [line for line in settings.attached_to("h:1").describe() if "Kubernetes" in line]
 
 
 @pytest.mark.parametrize("name", ["PORT", "MASTER_PORT", "SERVICE", "SERVICE_HOSTNAME", "PORT_80", "LOCAL_HOST"])
@@ -289,7 +289,8 @@ WITHOUT_MEANING: dict[str, list[object]] = {
 def test_the_options_of_the_in_tree_connector_have_their_meaning_here(tmp_path: Path) -> None:
     settings = load_settings(IN_TREE_EXTRA, settings_file(tmp_path, IN_TREE_FILE))
     meant = {**IN_TREE_FILE, **IN_TREE_EXTRA, "global_segment_size": 4 * GIB}
-    assert {name: getattr(settings, name) for name in meant} == meant
+    storage = Storage.at_master(settings)
+    assert {name: getattr(settings if hasattr(settings, name) else storage, name) for name in meant} == meant
     assert settings.ignored == ()
 
 
@@ -338,7 +339,7 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
     "prime-rl": (
         {"mode": "standalone-store", "global_segment_size": 0, "local_buffer_size": 4294967296, "protocol": "rdma"}
         | {"device_name": "", "metadata_server": "http://node-1:8080/metadata", "enable_offload": True},
-        {"rank_segment_bytes": 0, "rank_buffer_bytes": 4 * GIB, "protocol": "rdma", "has_disks": True},
+        {"rank_segment_bytes": 0, "rank_buffer_bytes": 4 * GIB, "protocol": "rdma", "has_ssd_tier": True},
         set(),
     ),
     "LMCache": ({"transfer_timeout": "30"}, {"transfer_timeout_s": 90.0}, {"transfer_timeout"}),
@@ -346,7 +347,7 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
         {"local_hostname": "localhost", "metadata_server": "http://10.0.0.7:8080/metadata", "protocol": "rdma"}
         | {"global_segment_size": 0, "local_buffer_size": 0, "check_server": False, "master_metrics_port": 9003}
         | {"standalone_storage": False, "client_server_address": "10.0.0.7:50052"},
-        {"mode": "standalone-store", "rank_segment_bytes": 0, "local_hostname": None, "local_buffer_size": GIB // 2},
+        {"rank_segment_bytes": 0, "local_hostname": None, "local_buffer_size": GIB // 2},
         {"local_hostname", "local_buffer_size", "check_server", "master_metrics_port", "standalone_storage"}
         | {"client_server_address"},
     ),
@@ -357,7 +358,8 @@ SHARED_FILES: dict[str, tuple[Mapping[str, object], Mapping[str, object], set[st
 def test_a_file_that_works_with_another_program_works_here(program: str, tmp_path: Path) -> None:
     content, meant, without_effect = SHARED_FILES[program]
     settings = load_settings({}, settings_file(tmp_path, {**MASTER, **content}))
-    assert {name: getattr(settings, name) for name in meant} == meant
+    storage = Storage.at_master(settings)
+    assert {name: getattr(settings if hasattr(settings, name) else storage, name) for name in meant} == meant
     assert {line.split()[0] for line in settings.ignored} == without_effect
     assert len(settings.ignored) == len(without_effect), "one line each"
 
@@ -457,10 +459,10 @@ def test_a_file_without_settings_is_refused_by_name(content: bytes, tmp_path: Pa
 def test_who_gives_memory() -> None:
     assert load_settings(MASTER, {}).rank_segment_bytes == 4 * GIB
     alone = load_settings({**MASTER, "mode": "standalone-store"}, {})
-    assert (alone.rank_segment_bytes, alone.global_segment_size) == (0, 0)
+    assert alone.rank_segment_bytes == 0
     sized = load_settings({**MASTER, "mode": "standalone-store", "global_segment_size": "1GB"}, {})
-    assert sized.global_segment_size == 0
-    assert load_settings({**MASTER, "global_segment_size": 0}, {}).mode == "standalone-store"
+    assert sized.rank_segment_bytes == 0
+    assert load_settings({**MASTER, "global_segment_size": 0}, {}).rank_segment_bytes == 0
     refused({**MASTER, "global_segment_size": 0, "mode": "embedded"})
 
 
@@ -480,16 +482,8 @@ def test_every_protocol_of_mooncake_is_accepted_and_staged_by_default() -> None:
     assert {"tcp", "rdma", "efa", "ascend", "nvlink", "barex"} <= known
     for protocol in known:
         settings = load_settings({**MASTER, "protocol": protocol}, {})
-        assert (settings.protocol, settings.resolved_transfer_mode) == (protocol, "staged")
+        assert (settings.protocol, settings.asks_for_direct) == (protocol, False)
         assert settings.objects_by_layer is (protocol != "tcp")
-
-
-def test_attached_to_an_embedded_store_a_rank_gives_no_memory() -> None:
-    attached = load_settings({"cache_prefix": "p"}, {}).attached_to("127.0.0.1:5")
-    assert not attached.uses_local_store
-    assert attached.rank_segment_bytes == 0
-    assert attached.local_hostname == "127.0.0.1"
-    assert "master_server_address = '127.0.0.1:5' (local store)" in attached.describe()
 
 
 def test_what_was_given_is_one_line_and_what_has_no_effect_one_each(tmp_path: Path) -> None:
@@ -510,16 +504,3 @@ def test_settings_are_values() -> None:
     assert settings != Settings()
     with pytest.raises(dataclasses.FrozenInstanceError):
         settings.cache_prefix = "q"  # type: ignore[misc]
-
-
-def test_the_defaults_for_staging_grow_with_the_block():
-    """A block of Kimi K3 on one rank has 152 MiB."""
-    block, defaults = 152 << 20, load_settings({}, {})
-    assert defaults.fitted_to(2 << 20) == defaults
-    grown = defaults.fitted_to(block)
-    assert (grown.max_batch_bytes, grown.staging_bytes) == (block, 8 * block)
-
-
-def test_a_size_that_somebody_gave_does_not_grow():
-    fitted = load_settings({"staging_bytes": "384MiB"}, {}).fitted_to(152 << 20)
-    assert (fitted.max_batch_bytes, fitted.staging_bytes) == (152 << 20, 384 << 20)

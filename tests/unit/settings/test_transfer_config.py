@@ -3,7 +3,6 @@
 import pytest
 
 from kvledger.plugin import NAME
-from kvledger.settings.loading import load_settings
 from kvledger.settings.transfer_config import check_transfer_config, children_of
 from tests.unit.refusals import refuses
 
@@ -11,7 +10,7 @@ from tests.unit.refusals import refuses
 def check(*children, outer="MultiConnector", lookups=True, vllm="0.32.0", **more):
     extra = {"connectors": [{"kv_connector": name} for name in (*children, NAME)]}
     config = {"kv_connector": outer, "kv_connector_extra_config": extra} | more
-    return check_transfer_config(config, load_settings({"enable_lookup": lookups}, {}), vllm)
+    return check_transfer_config(config, vllm, loads=lookups)
 
 
 @pytest.mark.parametrize("policy", [{}, {"kv_load_failure_policy": "fail"}, {"kv_load_failure_policy": None}], ids=str)

@@ -17,12 +17,14 @@ from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided, settings_here
+from kvledger.settings.storage import Storage
 from kvledger.tiers.interface import Rows
 from kvledger.tiers.kinds import tiers_of
 from kvledger.watched_tier import KEYS_PER_READ, WatchedTier
 from tests.support.clock import FakeClock
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
+from tests.support.storage import storage_of
 
 DATA = b"right KV"
 REFUSAL = StoreError("setup", None, "the test says so")
@@ -44,7 +46,7 @@ class Old(WatchedTier):
         self.meter.on = True
         usual = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "breaker_open_s": 3600}
         self.settings = load_settings(usual | given, {})
-        (tier,) = tiers_of(self.settings, self.join)
+        (tier,) = tiers_of(Storage.at_master(self.settings), self.join)
         tier._buffers._clock = self.clock
         super().__init__(tier, self.settings, self.faults, self.meter, "0", self.clock)
         exits.callback(self.close, 0.0)
@@ -80,7 +82,7 @@ def old(exits):
 @pytest.mark.parametrize("new", ["b:2", "etcd://b:2;c:3"])
 def test_both_addresses_reach_every_process_of_an_engine(new):
     settings = settings_here(decided({}, {"MOONCAKE_MASTER": f" a:1  to {new}"}), {})
-    assert (settings.old_master_address, settings.master_server_address) == ("a:1", new)
+    assert (settings.old_master, settings.master) == ("a:1", new)
     assert f"a:1 to {new}" in settings.given()[0]
 
 
@@ -95,7 +97,7 @@ def test_other_pairs_are_refused(value):
 
 @pytest.mark.parametrize(("first", "second"), [("h:7", "h"), ("[::1]:7", "[::1]"), ("::1", "::1"), (None, None)])
 def test_the_second_client_takes_another_port(first, second):
-    settings = load_settings({"master_server_address": "a:1 to b:2", "local_hostname": first}, {}).of_old_store()
+    settings = storage_of({"master_server_address": "a:1 to b:2", "local_hostname": first}).old_store().client()
     assert (settings.master_server_address, settings.local_hostname) == ("a:1", second)
 
 

@@ -17,6 +17,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
@@ -86,7 +87,14 @@ class Rank:
         self.health = Health(Faults("rank"), self.clock, pause_s=1.0, longest_s=60.0)
         with no_threads, enough_memory():
             built = BareRank(
-                settings, keys, self.store, caches, 8, rank=shards - 1, clock=self.clock, health=self.health
+                Storage.at_master(settings),
+                keys,
+                self.store,
+                caches,
+                8,
+                rank=shards - 1,
+                clock=self.clock,
+                health=self.health,
             )
         self.context = replace(built.threads.save.context, fence_timeout_s=0.0, slot_timeout_s=0.0)
         self.ledger = self.context.ledger

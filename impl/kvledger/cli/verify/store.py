@@ -6,7 +6,6 @@ The check's files lie in a subfolder of the user's `disk_dir`, so the check cove
 """
 
 import contextlib
-import dataclasses
 import os
 import secrets
 import shutil
@@ -23,13 +22,13 @@ from kvledger.errors import StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.local_store.launch import modest_size
-from kvledger.mooncake.host.devices import without_transfers
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
-from kvledger.mooncake.master_metrics import EVICTS_FROM, http_address
+from kvledger.mooncake.master_metrics import EVICTS_FROM
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
 from kvledger.settings.secret_file import read_secrets
+from kvledger.settings.storage import Storage
 from kvledger.tiers.kinds import disk_tier
 
 SELF_TEST_BYTES = 64 << 20
@@ -63,7 +62,7 @@ def config_for_check(
     if settings.write_policy == "write_back":
         say("the check uses write_policy = 'write_through', because it loads each prompt right after computing it")
     prefix = PREFIX + secrets.token_hex(8)
-    disk = disk_tier(settings)
+    disk = disk_tier(Storage.at_master(settings))
     if disk is not None and disk.is_read_only():
         say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None
@@ -77,10 +76,10 @@ def config_for_check(
     }
     if private or settings.uses_local_store:
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
-        if not settings.global_segment_size:
+        if not (settings.uses_local_store or settings.rank_segment_bytes):
             extra["global_segment_size"] = Settings().global_segment_size
         elif settings.has_auto_size:  # the check stores a few prompts, perhaps beside a store that serves
-            extra["global_segment_size"] = modest_size(Settings().global_segment_size)
+            extra["global_segment_size"] = modest_size(Settings().segment_bytes)
     return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
 
 
@@ -104,22 +103,22 @@ def own_folder(disk_dir: str | None) -> Iterator[None]:
 
 
 class Store:
-    """The store of the check. `settings` name its master. With `guarded`, no other object may have to make room."""
+    """The store of the check. With `guarded`, no other object may have to make room."""
 
-    def __init__(self, settings: Settings, *, guarded: bool, temporary: bool = False) -> None:
-        self.settings = settings
-        self.temporary = temporary
+    def __init__(self, storage: Storage, *, guarded: bool) -> None:
+        self.storage = storage
+        self.temporary = storage.is_local
         self._guarded = guarded
-        self._secrets = read_secrets(settings)
+        self._secrets = read_secrets(storage.settings)
 
     def describe(self) -> str:
         if self.temporary:
             return "a temporary local store"
-        return f"the store at {self.settings.master_server_address}, over {self.settings.protocol}"
+        return f"the store at {self.storage.master}, over {self.storage.settings.protocol}"
 
     def _memory(self) -> tuple[float, float] | None:
         """The capacity and the used bytes, if the master tells them."""
-        address = http_address(self.settings)
+        address = self.storage.master_http
         if address is None:
             return None
         try:
@@ -138,7 +137,7 @@ class Store:
         if (memory := self._memory()) is None:
             return None
         limits = [memory]
-        if space := space_of(self.settings, None):  # the master also evicts when the tenant's quota is used up
+        if space := space_of(self.storage, None):  # the master also evicts when the tenant's quota is used up
             limits.append((space.capacity["memory"], space.used["memory"]))
         return max(0, min(int(EVICTS_FROM * size - (used if self._guarded else 0)) for size, used in limits))
 
@@ -151,7 +150,7 @@ class Store:
         """Raises NotChecked if so many bytes could evict other objects."""
         if not self._guarded:
             return
-        room, master = self.room(), self.settings.master_server_address
+        room, master = self.room(), self.storage.master
         if room is None:
             raise NotChecked(
                 f"the master at {master} does not tell how full it is, so the check might evict objects; check that the "
@@ -169,7 +168,7 @@ class Store:
 
     def remove(self, prefix: str) -> None:
         """Remove the check's objects. Raises StoreError."""
-        with stored.connected(without_transfers(self.settings)) as client:
+        with stored.connected(self.storage.client(transfers=False)) as client:
             stored.remove(client, [f"{start}@{self.stored_prefix(prefix)}@" for start in FORMATS], force=True)
 
 
@@ -185,12 +184,9 @@ def opened(config: dict[str, Any], environ: Mapping[str, str], *, allow_eviction
         if settings.uses_local_store:
             attachment = ensure_local_store(settings)
             stack.callback(attachment.stop)
-            attached = dataclasses.replace(
-                settings.attached_to(attachment.master_address), master_http=f"127.0.0.1:{attachment.metrics_port}"
-            )
-            store = Store(attached, guarded=False, temporary=True)
+            store = Store(attachment.storage(settings), guarded=False)
         else:
-            store = Store(settings, guarded=not allow_eviction)
+            store = Store(Storage.at_master(settings), guarded=not allow_eviction)
             store.check_room_at_start()
             if store.has_memory():
                 # The master would put other engines' objects into this engine's memory, and they would end with the check.

@@ -21,8 +21,8 @@ from socket import AF_INET, AF_INET6, AddressFamily
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.runtime.clock import await_bytes, running_time
-from kvledger.settings.config import Settings
 from kvledger.settings.config_values import endpoints, is_locator
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ def _addresses(master: str) -> list[tuple[AddressFamily, str]]:
 # -- the address of this host ------------------------------------------------
 
 
-def own_address(settings: Settings, master: str, *, gives_memory: bool) -> str:
+def own_address(settings: ClientSettings, *, gives_memory: bool) -> str:
     """The address by which this process joins the store, and by which others reach the memory that it gives.
 
     It is `local_hostname`, else vLLM's VLLM_HOST_IP, else the address that the master sees. Each host finds its own.
@@ -101,7 +101,7 @@ def own_address(settings: Settings, master: str, *, gives_memory: bool) -> str:
         ConfigError: other hosts cannot use `local_hostname`, and this process gives memory.
         StoreError: nobody knows the master's name, or there is no way to it.
     """
-    named = settings.local_hostname
+    named, master = settings.local_hostname, settings.master_server_address
     own = _found(master) if named is None else _checked(settings, named, master, gives_memory=gives_memory)
     if gives_memory and (doubt := _doubt(without_port(own), master)):
         logger.warning(
@@ -168,7 +168,7 @@ def _found(master: str) -> str:
     return found
 
 
-def _checked(settings: Settings, named: str, master: str, *, gives_memory: bool) -> str:
+def _checked(settings: ClientSettings, named: str, master: str, *, gives_memory: bool) -> str:
     """`local_hostname`, if others can use it."""
     family, host = settle_family(master), without_port(named)
     fault = f"Mooncake needs an {_SHOWN[family]} address here ({IPV6_SWITCH} is for IPv6)"
@@ -183,7 +183,7 @@ def _checked(settings: Settings, named: str, master: str, *, gives_memory: bool)
         return named
     if refused:
         remedy = f"{fault}, and the master is at {master}; use the address by which that host reaches this one, or leave it out"
-        raise ConfigError("local_hostname", named, remedy, settings.sources.get("local_hostname"))
+        raise ConfigError("local_hostname", named, remedy, settings.written.sources.get("local_hostname"))
     logger.warning("kvledger: local_hostname = %s: %s", named, fault)
     return named
 

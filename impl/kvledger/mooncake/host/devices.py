@@ -1,27 +1,20 @@
 """Chooses the RDMA devices of a store client."""
 
-from dataclasses import replace
-
 from kvledger.errors import ConfigError
 from kvledger.settings.config import Settings
 
 FIELD = "device_name_per_gpu"
 
 
-def without_transfers(settings: Settings) -> Settings:
-    """The settings of a client that only talks to the master. Such a client needs no RDMA device."""
-    return replace(settings, protocol="tcp", device_name="", device_name_per_gpu=None)
-
-
-def for_current_gpu(settings: Settings) -> Settings:
-    """The settings of this rank's store client: `device_name` is the entry of the rank's physical GPU.
+def devices_of_this_gpu(settings: Settings) -> str:
+    """The `device_name` of this rank's store client: the entry of the rank's physical GPU, if there is such a list.
 
     Raises:
         ConfigError: the rank has no GPU, or `device_name_per_gpu` has no entry for the GPU.
     """
     names, source = settings.device_name_per_gpu, settings.sources.get(FIELD)
     if names is None:
-        return settings
+        return settings.device_name
     import torch
     from vllm.platforms import current_platform  # this package also works without vLLM
 
@@ -36,4 +29,4 @@ def for_current_gpu(settings: Settings) -> Settings:
             f"the host, also for GPUs that {current_platform.device_control_env_var} hides"
         )
         raise ConfigError(FIELD, names, remedy, source)
-    return replace(settings, device_name=names[gpu])
+    return names[int(gpu)]

@@ -15,6 +15,7 @@ from pathlib import Path
 from kvledger.errors import ConfigError, SetupError
 from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.settings.config import Settings
+from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
 
@@ -36,15 +37,15 @@ _NEED_RDMA_DEVICE = ("rdma", "efa", "barex")
 _CAP_IPC_LOCK = 1 << 14
 
 
-def check_transport(settings: Settings, environ: Mapping[str, str]) -> None:
-    """Raise ConfigError if a client with this `protocol` and `device_name` would use TCP instead, or could not lock memory."""
+def check_transport(settings: Settings, device_name: str, environ: Mapping[str, str]) -> None:
+    """Raise ConfigError if a client with this `protocol` and these devices would use TCP instead, or could not lock memory."""
     if settings.protocol == "tcp":
         return
     if FORCE_TCP in environ:
         remedy = f"with any value, Mooncake uses TCP instead of {settings.protocol}; unset it, or set protocol to 'tcp'"
         raise SetupError(FORCE_TCP, environ[FORCE_TCP], remedy, "environment")
     if settings.protocol in _NEED_RDMA_DEVICE:
-        _check_devices(settings, environ)
+        _check_devices(settings, device_name, environ)
         _check_locked_memory(settings)
     elif environ.get(DISCOVERY) == "1":
         logger.warning(
@@ -54,13 +55,14 @@ def check_transport(settings: Settings, environ: Mapping[str, str]) -> None:
         )  # fmt: skip
 
 
-def prepare_transport(settings: Settings, environ: MutableMapping[str, str]) -> None:
+def prepare_transport(settings: ClientSettings, environ: MutableMapping[str, str]) -> None:
     """`check_transport`; then let RDMA start beside a GPU that has no dma-buf.
 
     Without nvidia-peermem, Mooncake 0.3.14 chooses dma-buf and refuses such a GPU, also if only host memory is registered.
     The variable acts on all users of Mooncake in this process, so it is set only where dma-buf cannot work.
     """
-    check_transport(settings, environ)
+    if settings.protocol != "tcp":  # a client that only looks up uses TCP, whatever the ranks use
+        check_transport(settings.written, settings.device_name, environ)
     if settings.protocol != "rdma" or not _a_gpu_lacks_dma_buf():
         return
     if environ.setdefault(PEERMEM, "1").lower() in ("0", "false"):
@@ -70,7 +72,7 @@ def prepare_transport(settings: Settings, environ: MutableMapping[str, str]) -> 
 
 def lacks_peermem(settings: Settings, environ: Mapping[str, str]) -> bool:
     """Whether Mooncake would by default register GPU memory through a kernel module that is not loaded."""
-    if not settings.is_direct or settings.protocol != "rdma" or PEERMEM in environ:
+    if not settings.asks_for_direct or settings.protocol != "rdma" or PEERMEM in environ:
         return False
     modules = {path.name for path in ROOT.glob("sys/module/nv*")}
     if "nvidia" not in modules or modules & {"nvidia_peermem", "nv_peer_mem"}:
@@ -103,12 +105,12 @@ def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
     return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field))
 
 
-def _check_devices(settings: Settings, environ: Mapping[str, str]) -> None:
+def _check_devices(settings: Settings, device_name: str, environ: Mapping[str, str]) -> None:
     present = sorted(path.name for path in ROOT.glob("sys/class/infiniband/*"))
     if not present:
         remedy = "this host has no RDMA device; load the driver (for a container: --device /dev/infiniband)"
         raise _refuse(settings, "protocol", remedy)
-    named = _names(settings.device_name)
+    named = _names(device_name)
     if missing := [name for name in named if name not in present]:
         field = "device_name_per_gpu" if settings.device_name_per_gpu else "device_name"
         raise _refuse(settings, field, f"this host has the RDMA devices {present}, not {missing}; correct the names")

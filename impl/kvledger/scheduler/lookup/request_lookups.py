@@ -51,7 +51,7 @@ class RequestLookups:
         self._lookups = lookups
         self._clock, self._real_clock = context.clock, real_clock(context.clock)
         self._is_cached = context.blocks.is_cached
-        self._loads = settings.enable_lookup
+        self._loads = context.storage.loads
         is_sync = self._loads and not settings.lookup_async
         self._step_wait_s = settings.lookup_timeout_s if is_sync else settings.lookup_wait_s
         self._trial_wait_s = settings.lookup_wait_s

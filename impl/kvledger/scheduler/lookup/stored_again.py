@@ -27,7 +27,7 @@ class StoredAgain:
     """Picks the blocks of each load that must be stored again, and counts them. Only the scheduler's thread uses it."""
 
     def __init__(self, settings: Settings, meter: Meter, now: float) -> None:
-        self._upgrades = bool(settings.old_master_address)
+        self._upgrades = bool(settings.old_master)
         self._warns = settings.integrity != "off"
         self._meter = meter
         self._since = now

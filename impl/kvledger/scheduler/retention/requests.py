@@ -35,7 +35,7 @@ def _states(turn: Turn | None) -> set[int]:
 class Retention:
     """A prefix is kept from the request's arrival on, and its time starts at the request's end. That needs a `client`."""
 
-    def __init__(self, context: Context, turns: Turns, client: StoreClient | None) -> None:
+    def __init__(self, context: Context, turns: Turns, client: StoreClient | None, kept_bytes: int) -> None:
         self.plan = context.plan
         self.options = context.options
         self.faults = context.faults
@@ -44,7 +44,7 @@ class Retention:
         self._running: set[KeptPrefix] = set()
         self._soft_pins = SoftPins()
         shards = self.plan.num_shards
-        self._max_blocks = min(context.settings.kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
+        self._max_blocks = min(kept_bytes // max(1, self.plan.stored_bytes), MAX_OBJECTS // shards)
         meaning = (
             f"a prefix is not kept as asked: this engine keeps at most {self._max_blocks} blocks, and fewer if the store "
             "has no room; ask for shorter times, or raise max_kept_bytes and the size of the store"

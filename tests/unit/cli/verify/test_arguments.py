@@ -66,7 +66,7 @@ def test_the_engine_of_a_check_with_a_master_has_its_own_subfolder_and_the_same_
     environ = PRODUCTION | {"KVLEDGER_DISK_DIR": "/data", "KVLEDGER_TRANSFER_MODE": "direct"}
     extra = config_for_check({"kv_connector": NAME}, environ, tmp_path, private=False)["kv_connector_extra_config"]
     settings = settings_here(decided(extra, environ), environ)
-    assert (settings.disk_dir, settings.resolved_transfer_mode) == (f"/data/{settings.cache_prefix}", "staged")
+    assert (settings.disk_dir, settings.asks_for_direct) == (f"/data/{settings.cache_prefix}", False)
 
 
 def test_the_subfolder_goes_after_an_error_and_the_users_files_stay(tmp_path):

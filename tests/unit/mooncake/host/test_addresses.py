@@ -13,7 +13,7 @@ import pytest
 from kvledger.errors import StoreError
 from kvledger.mooncake.host import addresses
 from kvledger.mooncake.host.addresses import own_address, settle_family, split_address
-from kvledger.settings.loading import load_settings
+from tests.support.storage import storage_of
 from tests.unit.refusals import refuses
 
 LOOPBACK = ["::1", "127.0.0.1"]
@@ -73,8 +73,7 @@ def host(monkeypatch):
 
 
 def joined_as(master: str = MASTER, *, gives_memory: bool = True, **extra: str) -> str:
-    settings = load_settings({"master_server_address": master, **extra}, {})
-    return own_address(settings, master, gives_memory=gives_memory)
+    return own_address(storage_of({"master_server_address": master, **extra}).client(), gives_memory=gives_memory)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from kvledger.mooncake.host import transport
 from kvledger.mooncake.host.transport import check_transport, devices_with_provider
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
+from kvledger.settings.storage import Storage
 from tests.support.cuda_driver import Driver
 from tests.unit.refusals import refuses
 
@@ -41,21 +42,25 @@ def settings(**extra: object) -> Settings:
     return load_settings(store | extra, {})
 
 
+def check(given: Settings, environ: dict[str, str]) -> None:
+    check_transport(given, given.device_name, environ)
+
+
 @pytest.mark.parametrize("protocol", ["rdma", "efa", "barex"])
 @pytest.mark.parametrize("hidden", ["sys", "dev"])
 def test_a_host_or_container_without_devices_is_refused(root, protocol, hidden):
-    check_transport(settings(protocol=protocol), {})
+    check(settings(protocol=protocol), {})
     shutil.rmtree(root / hidden)
     with refuses("protocol", protocol, naming="/dev/infiniband"):
-        check_transport(settings(protocol=protocol), {})
+        check(settings(protocol=protocol), {})
 
 
 @pytest.mark.parametrize("value", ["1", "0", ""])
 def test_forced_tcp_is_refused_with_any_other_protocol(value):
-    check_transport(settings(protocol="tcp"), {"MC_FORCE_TCP": value})
+    check(settings(protocol="tcp"), {"MC_FORCE_TCP": value})
     for protocol in ("rdma", "ascend"):
         with refuses("MC_FORCE_TCP", value):
-            check_transport(settings(protocol=protocol), {"MC_FORCE_TCP": value})
+            check(settings(protocol=protocol), {"MC_FORCE_TCP": value})
 
 
 @pytest.mark.parametrize(
@@ -68,39 +73,39 @@ def test_forced_tcp_is_refused_with_any_other_protocol(value):
 )
 def test_one_of_the_chosen_devices_must_work(root, damage, caplog):
     damage(root)
-    check_transport(settings(), {})
+    check(settings(), {})
     assert not caplog.records
-    check_transport(settings(device_name="nic_0, nic_1"), {})
+    check(settings(device_name="nic_0, nic_1"), {})
     assert "nic_1" in caplog.text
     with refuses("protocol", "rdma", naming="nic_1"):
-        check_transport(settings(device_name="nic_1"), {})
+        check(settings(device_name="nic_1"), {})
 
 
 @pytest.mark.parametrize("variable", ["MC_TE_FILTERS", "MC_MS_FILTERS"])
 def test_a_filter_must_leave_a_device(variable):
-    check_transport(settings(), {variable: "other, nic_1"})
+    check(settings(), {variable: "other, nic_1"})
     with refuses("protocol", "rdma", naming=variable):
-        check_transport(settings(), {variable: "other"})
+        check(settings(), {variable: "other"})
 
 
 def test_devices_that_the_real_libibverbs_does_not_know_are_refused(monkeypatch):
     monkeypatch.setattr(transport, "devices_with_provider", devices_with_provider)
     with refuses("protocol", "rdma", naming="ibverbs-providers"):
-        check_transport(settings(), {})
+        check(settings(), {})
 
 
 def test_a_low_limit_of_locked_memory_is_refused_unless_the_process_is_exempt(root, monkeypatch):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (8 << 20,) * 2)
     write(root / "proc/self/status", "CapEff:\t00000000a80425fb")
     with refuses("protocol", "rdma", naming="ulimit -l"):
-        check_transport(settings(), {})
+        check(settings(), {})
     write(root / "proc/self/status", "CapEff:\t00000000a80465fb")
-    check_transport(settings(), {})
+    check(settings(), {})
 
 
 def test_a_protocol_that_mooncake_may_replace_is_accepted_with_a_warning(root, caplog):
     shutil.rmtree(root / "sys")
-    check_transport(settings(protocol="nvlink"), {"MC_MS_AUTO_DISC": "1"})
+    check(settings(protocol="nvlink"), {"MC_MS_AUTO_DISC": "1"})
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
@@ -139,7 +144,7 @@ def gpus(root, monkeypatch) -> Driver:
 
 
 def prepared(environ: dict[str, str], **extra: object) -> dict[str, str]:
-    transport.prepare_transport(settings(**extra), environ)
+    transport.prepare_transport(Storage.at_master(settings(**extra)).client(), environ)
     return environ
 
 

@@ -22,7 +22,6 @@ import pytest
 from kvledger.cli import disk_check
 from kvledger.errors import ConfigError
 from kvledger.runtime.background import call_in_thread
-from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk import place
 from kvledger.tiers.disk import tier as module
 from kvledger.tiers.disk.limit import OWN_BYTES, cost
@@ -30,6 +29,7 @@ from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.kinds import disk_tier
 from tests.support.limits import HANG_S
+from tests.support.storage import storage_of
 from tests.support.watched import file_of
 
 LIMIT, SIZE = 16 << 20, 65_552
@@ -362,14 +362,14 @@ class TestPlace:
         "written", ["/mnt/my ssd", "file:///mnt/my%20ssd", "file://localhost/mnt/my ssd", " /mnt/my ssd/"]
     )
     def test_a_folder_is_read_as_people_write_it(self, written):
-        assert str(disk_tier(load_settings({"disk_dir": written}, {})).root) == "/mnt/my ssd"
+        assert str(disk_tier(storage_of({"disk_dir": written})).root) == "/mnt/my ssd"
 
     @pytest.mark.parametrize(
         "written", ["/a,/b", "/a:/b", "/a; /b", '["/a", "/b"]', "s3://bucket", "file://host/a", ["/a"]]
     )
     def test_what_is_not_one_folder_is_refused(self, written):
         with pytest.raises(ConfigError, match="disk_dir"):
-            load_settings({"disk_dir": written}, {})
+            storage_of({"disk_dir": written})
 
     def test_memory_gets_a_warning(self, tmp_path):
         mounts = tmp_path / "mounts"

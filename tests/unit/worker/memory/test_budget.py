@@ -6,6 +6,11 @@ from kvledger.settings.loading import load_settings
 from kvledger.worker.memory import budget
 
 
+def beside_gpu(given, ranks, tiers):
+    settings = load_settings(given, {})
+    return budget.beside_gpu(budget.budget_for(settings, 1 << 20), settings, ranks, tiers=tiers)
+
+
 @pytest.mark.parametrize(
     ("free_gib", "given", "tiers", "mib"),
     [
@@ -21,8 +26,7 @@ from kvledger.worker.memory import budget
 )
 def test_sizes_of_one_of_eight_ranks(monkeypatch, free_gib, given, tiers, mib):
     monkeypatch.setattr(budget, "memory_available", lambda: free_gib << 30)
-    settings, for_folder = budget.beside_gpu(load_settings(given, {}), 8, tiers=tiers)
-    assert (settings.staging_bytes >> 20, settings.max_batch_bytes >> 20, for_folder >> 20) == mib
+    assert tuple(size >> 20 for size in beside_gpu(given, 8, tiers)) == mib
 
 
 @pytest.mark.parametrize(("free_gib", "gpus", "mib"), [(6, 1, 1024), (6, 8, 384), (32, 8, 1024)])
@@ -31,5 +35,13 @@ def test_an_engine_with_one_rank_leaves_room_for_the_other_gpus(monkeypatch, tmp
         (tmp_path / f"nvidia{name}").touch()
     monkeypatch.setattr(budget, "DEVICES", tmp_path)
     monkeypatch.setattr(budget, "memory_available", lambda: free_gib << 30)
-    settings, _ = budget.beside_gpu(load_settings({}, {}), 1, tiers=0)
-    assert settings.staging_bytes >> 20 == mib
+    assert beside_gpu({}, 1, 0).staging_bytes >> 20 == mib
+
+
+@pytest.mark.parametrize(
+    ("given", "block_mib", "mib"),
+    [({}, 2, (384, 64, 0)), ({}, 152, (8 * 152, 152, 0)), ({"staging_bytes": "384MiB"}, 152, (384, 152, 0))],
+)
+def test_the_defaults_grow_with_the_block_and_a_size_that_somebody_gave_does_not(given, block_mib, mib):
+    """A block of Kimi K3 on one rank has 152 MiB."""
+    assert tuple(size >> 20 for size in budget.budget_for(load_settings(given, {}), block_mib << 20)) == mib

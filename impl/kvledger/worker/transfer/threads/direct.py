@@ -6,6 +6,7 @@ from kvledger.errors import ConfigError
 from kvledger.protocol import Kind
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
+from kvledger.worker.memory.budget import Budget
 from kvledger.worker.memory.gpudirect import choose_flush
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.context import RankContext
@@ -24,8 +25,11 @@ TRAILER_AREA_BYTES = 4 << 20
 
 
 class DirectThreads(TransferThreads):
-    def __init__(self, settings: Settings, context: RankContext, fence_of: Callable[[int], Fence]) -> None:
+    def __init__(
+        self, settings: Settings, budget: Budget, context: RankContext, fence_of: Callable[[int], Fence]
+    ) -> None:
         super().__init__(settings, context, fence_of)
+        self._budget = budget
         self._registered: set[int] = set()
         flush = choose_flush(context.objects.device, settings.protocol)
         self.register_blocks()
@@ -46,7 +50,7 @@ class DirectThreads(TransferThreads):
         area = StagingArea(
             total_bytes=TRAILER_AREA_BYTES,
             batch_bytes=objects_per_call(
-                self._settings, segments, self._context.objects.largest.object_bytes, bool(size)
+                self._settings, self._budget, segments, self._context.objects.largest.object_bytes, bool(size)
             )
             * (size or 1),
             object_bytes=size or 1,
@@ -73,7 +77,7 @@ class DirectThreads(TransferThreads):
         self._context.ledger.quarantine(job_id, bad)
 
 
-def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool = False) -> int:
+def objects_per_call(settings: Settings, budget: Budget, segments: int, size: int, trailer: bool = False) -> int:
     """How many objects of so many segments and bytes go into one call. A save and a load together stay below the limits.
 
     Mooncake's TCP transport hangs when its queue of segments is full. Other transports have no such queue, but Mooncake holds
@@ -83,9 +87,7 @@ def objects_per_call(settings: Settings, segments: int, size: int, trailer: bool
         ConfigError: a single object is too much.
     """
     room = min(settings.max_segments_in_flight // len(Kind), TCP_QUEUE)
-    most = min(
-        settings.max_batch_bytes // size, max(1, ranges_in_flight(settings) // len(Kind) // (segments + trailer))
-    )
+    most = min(budget.batch_bytes // size, max(1, ranges_in_flight(settings) // len(Kind) // (segments + trailer)))
     if most < 1 or (settings.protocol == "tcp" and segments > room):
         raise ConfigError(
             field="transfer_mode",

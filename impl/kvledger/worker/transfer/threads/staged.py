@@ -14,6 +14,7 @@ from kvledger.protocol import Kind, Result
 from kvledger.runtime.background import WorkerThread
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
+from kvledger.worker.memory.budget import Budget
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.context import RankContext
@@ -44,16 +45,18 @@ class StagedThreads(TransferThreads):
     def __init__(
         self,
         settings: Settings,
+        budget: Budget,
         context: RankContext,
         fence_of: Callable[[int], Fence],
         load_threads: int,
         *,
         saves: bool,
-        tier_bytes: int,
+        loads: bool,
         is_loading: Callable[[], bool],
     ) -> None:
-        """`saves`: whether the engine's role lets it save. `tier_bytes`: memory for the reads of each tier."""
+        """`saves` and `loads` say what the engine does at all."""
         super().__init__(settings, context, fence_of)
+        self._budget = budget
         self._areas: list[StagingArea] = []
         self._replaced: dict[Kind, Stage] = {kind: [] for kind in Kind}
         """Threads that end when their present work does."""
@@ -62,7 +65,7 @@ class StagedThreads(TransferThreads):
         staging = self._staging(
             is_used=saves or copies, allocate_shared=shared and shared.allocate, page_aligned=copies
         )
-        load = self._memory_load(load_threads)
+        load = self._memory_load(load_threads, is_used=loads)
         self.loads = [load]
         self.keepers = [Keeper(context, tier, staging, is_loading) for tier in context.tiers]
         self.save = StagedSave(
@@ -75,7 +78,7 @@ class StagedThreads(TransferThreads):
         )
         prefetchers = {tier: keeper.prefetcher for tier, keeper in zip(context.tiers, self.keepers, strict=True)}
         below = {
-            tier: pieces_for_readers(TierLoad(context, self._for_reads(tier_bytes), tier, prefetcher))
+            tier: pieces_for_readers(TierLoad(context, self._for_reads(budget.tier_bytes), tier, prefetcher))
             for tier, prefetcher in prefetchers.items()
         }
         self._load_queue = queue = LoadQueue(
@@ -88,8 +91,8 @@ class StagedThreads(TransferThreads):
             Kind.LOAD: [[new_thread(load_thread_name(number), take=queue.take) for number in range(load_threads)]],
         }
 
-    def _memory_load(self, threads: int) -> StagedLoad:
-        staging = self._staging(is_used=self._settings.enable_lookup, threads=threads)
+    def _memory_load(self, threads: int, *, is_used: bool) -> StagedLoad:
+        staging = self._staging(is_used=is_used, threads=threads)
         rows = len(staging) // (2 * threads)
         ranges = ranges_in_flight(self._settings) // 3 // threads
         return StagedLoad(self._context, staging, max(1, min(staging.batch_objects, rows, ranges)))
@@ -98,15 +101,15 @@ class StagedThreads(TransferThreads):
         """An area that no job uses has one row, for the self-test."""
         object_bytes = self._context.objects.largest.object_bytes
         ranges = max(1, ranges_in_flight(self._settings) // (1 + LOAD_THREADS))  # a staged object is one range
-        total_bytes = self._settings.staging_bytes // len(Kind) if is_used else object_bytes
-        area = self._area(total_bytes, min(self._settings.max_batch_bytes, ranges * object_bytes), **options)
+        total_bytes = self._budget.staging_bytes // len(Kind) if is_used else object_bytes
+        area = self._area(total_bytes, min(self._budget.batch_bytes, ranges * object_bytes), **options)
         area.register(self._context.store.calls.client.register)
         return area
 
     def _for_reads(self, total_bytes: int) -> StagingArea:
         """One batch for each reader, so that threads which hang leave rows to the others. The store never sees this memory."""
         object_bytes = self._context.objects.largest.object_bytes
-        batch_bytes = min(max(BATCH_BYTES, total_bytes // READERS), self._settings.max_batch_bytes)
+        batch_bytes = min(max(BATCH_BYTES, total_bytes // READERS), self._budget.batch_bytes)
         rows = max(1, batch_bytes // max(object_bytes, PAGESIZE))
         pages_per_row = -(-(object_bytes + self._context.objects.bytes_beside_kv) // PAGESIZE)
         return self._area(READERS * rows * pages_per_row * PAGESIZE, rows * object_bytes, page_aligned=True)
