@@ -8,7 +8,6 @@ import pytest
 
 from kvledger.keys import Form
 from kvledger.protocol import Ledger, selection
-from kvledger.scheduler.lookup.rechecks import Rechecks
 from kvledger.scheduler.retention import renewer
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
@@ -42,8 +41,7 @@ def counts(monkeypatch):
     count(Form, "keys", "keys", len)
     count(DiskTier, "touch", "marks", lambda _: 1)
     count(Ledger, "emit_store", "copies", lambda job: len(job.hashes) if job else 0)
-    build = Rechecks.__init__
-    monkeypatch.setattr(Rechecks, "__init__", lambda *given: build(*given[:5], 3600.0, *given[6:]))
+    monkeypatch.setattr("kvledger.scheduler.lookup.rechecks.EVERY_S", 3600.0)
     monkeypatch.setattr(renewer, "RENEW_S", 3600.0)
     return counted
 
