@@ -69,8 +69,6 @@ BY_PART = ("busy_gpu", "idle_hit")
 SIDES = {"busy_gpu": SIMULATED_GPU, "overtaken": REAL_ENGINES, "idle_hit": REAL_ENGINES, "disk_hit": REAL_DISK}
 """What `--sides` can choose."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
-REMOVED = ("objects", "observing", "prefill", "rank", "slow_stores")
-"""Benchmarks of earlier releases. Their names are accepted, and nothing is measured."""
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -173,15 +171,12 @@ def _check_counts(parser: argparse.ArgumentParser, arguments: argparse.Namespace
 
 def _names(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> list[str]:
     """The benchmarks to run."""
-    unknown = [name for name in arguments.names if name not in (*BENCHMARKS, *REMOVED)]
+    unknown = [name for name in arguments.names if name not in BENCHMARKS]
     if unknown:
         parser.error(f"unknown benchmark {unknown[0]!r}; there are: {' '.join(BENCHMARKS)}")
-    removed = [name for name in arguments.names if name in REMOVED]
-    if removed:
-        print(f"removed, so not measured: {' '.join(removed)}", file=sys.stderr)
     if not arguments.names:
         return ["replay"] if arguments.trace else [name for name in BENCHMARKS if name not in APART]
-    names = [name for name in dict.fromkeys(arguments.names) if name not in REMOVED]
+    names = list(dict.fromkeys(arguments.names))
     apart = [name for name in names if name in APART]
     if apart and len(names) > 1:
         parser.error(f"{apart[0]} runs alone; run the other benchmarks with a second command")

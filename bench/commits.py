@@ -1,4 +1,4 @@
-"""Lets a child process run this checkout's benchmarks with the kvledger of another commit."""
+"""Lets a child process run another commit's side of a benchmark."""
 
 import os
 import shutil
@@ -6,26 +6,6 @@ import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-EARLIER_NAMES = {
-    "runtime.clock": "clock",
-    "runtime.faults": "faults",
-    "disk.tier": "disk.folder",
-    "scheduler.record.format": "sizing.format",
-    **{
-        f"analysis.sizing.{name}": f"sizing.{name}"
-        for name in ("fleet", "period", "reading", "routing", "trace", "traffic")
-    },
-}
-"""The modules that today's benchmarks and tests import, with the names that they had up to 0.8.0."""
-FORWARD = """\
-import sys
-
-import kvledger.{earlier} as earlier
-
-if hasattr(earlier, "Folder"):
-    earlier.DiskTier = earlier.Folder
-sys.modules[__name__] = earlier
-"""
 
 
 def exists(commit: str) -> bool:
@@ -44,23 +24,13 @@ def head() -> str | None:
 
 
 def unpack(commit: str, folder: Path) -> None:
-    """The commit brings its own harness, which imports modules that later commits may have moved."""
-    archive = subprocess.run(["git", "archive", commit, "impl", "harness"], cwd=ROOT, capture_output=True, check=True)
+    """All files of the commit. It needs its own benchmarks and helpers, because these import internal names."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
-    add_todays_names(folder)
-
-
-def add_todays_names(folder: Path) -> None:
-    """Let today's code import the modules of the kvledger in `folder` that have moved since."""
-    for today, earlier in EARLIER_NAMES.items():
-        path = folder.joinpath("impl", "kvledger", *today.split(".")).with_suffix(".py")
-        if not path.exists():
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(FORWARD.format(earlier=earlier), encoding="utf-8")
 
 
 def variables(folder: Path = ROOT) -> dict[str, str]:
     """The environment of a child that runs the kvledger in `folder`. `--mooncake` selects its release by `PYTHONPATH`."""
     inherited = [Path(path) for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
-    paths = dict.fromkeys([folder / "impl", folder, ROOT, ROOT / "conformance", *inherited])
+    paths = dict.fromkeys([folder / "impl", folder, folder / "conformance", *inherited])
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths)), "PYTHONSAFEPATH": "1"}

@@ -72,13 +72,6 @@ class Step(NamedTuple):
     ends_at: float
 
 
-def keepers_of(rank_side: Any) -> list[Any]:
-    """`--against` also runs releases up to 0.6.0, whose ranks have at most one keeper."""
-    if hasattr(rank_side, "keepers"):
-        return list(rank_side.keepers)
-    return [] if rank_side.keeper is None else [rank_side.keeper]
-
-
 def kv_memory(shape: compat.Shape, *, blocks_first: bool = False) -> torch.Tensor:
     """All layers in one allocation, as vLLM makes them. The first index is the layer, whatever the order in memory."""
     block = (*([shape.heads] if shape.heads else []), shape.block_size, 2 * shape.cell_floats)
@@ -294,7 +287,7 @@ class BenchEngine(WithoutModel):
             TimeoutError: that took too long.
         """
         ranks = self.ranks if self.side == KVLEDGER else []
-        keepers = [keeper for rank in ranks for keeper in keepers_of(rank.rank_side)]
+        keepers = [keeper for rank in ranks for keeper in rank.rank_side.keepers]
         if not all(keeper.wait_idle(BOUND_S) for keeper in keepers):
             raise TimeoutError(f"{self.side}: still writes files after {BOUND_S:g} s")
 

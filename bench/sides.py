@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from bench.harness import IN_TREE, KVLEDGER, OFFLOADING, Options
 
 BASELINE = "baseline"
-"""The kvledger of an earlier commit."""
-BASELINE_COMMIT = "44b12d83"
+"""The last release, or the commit of `--against`."""
+BASELINE_COMMIT = "71efb5e8"
 LIMITED = "limited"
 OWN_CACHE = "own_cache"
 NO_READS = "no_reads"
@@ -15,7 +15,7 @@ SSD_TIER = "ssd_tier"
 TITLES = {
     KVLEDGER: "kvledger",
     LIMITED: "with --max-num-inflight-kv-loads",
-    BASELINE: "0.6.0",
+    BASELINE: "0.9.0",
     IN_TREE: "in-tree",
     OFFLOADING: "vLLM's offloading",
     OWN_CACHE: "vLLM's own cache",

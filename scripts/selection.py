@@ -12,7 +12,7 @@ VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
 """The tested releases, oldest first. The oldest is in .venv."""
 MOONCAKE = "0.3.14"
 """The tested release beside the release in .venv."""
-PREVIOUS = "2cf16f75"
+PREVIOUS = "71efb5e8"
 """The commit of kvledger's previous release."""
 SEED_VARIABLE = "TEST_SEED"
 

@@ -17,15 +17,12 @@ class Disk:
         """The key of each file that was read."""
         self._bytes_per_s = bytes_per_s
         self._timetable = Timetable()
-        of_0_6 = ("read_into", "read_leading")
-        for name in ("read_each",) if hasattr(DiskTier, "read_each") else of_0_6:
-            stack.enter_context(mock.patch.object(DiskTier, name, self._delayed(getattr(DiskTier, name))))
+        stack.enter_context(mock.patch.object(DiskTier, "read_each", self._delayed(DiskTier.read_each)))
 
     def _delayed(self, read: Any) -> Any:
-        def delayed(tier: DiskTier, keys: str | Sequence[str], rows: Any) -> Any:
+        def delayed(tier: DiskTier, keys: Sequence[str], rows: Any) -> Any:
             answers = read(tier, keys, rows)
-            pairs = [(keys, answers)] if isinstance(keys, str) else zip(keys, answers, strict=False)
-            sizes = {key: size for key, size in pairs if isinstance(size, int)}
+            sizes = {key: size for key, size in zip(keys, answers, strict=False) if isinstance(size, int)}
             if sizes:
                 self.reads.extend(sizes)
                 sleep_until(self._timetable.launch(sum(sizes.values()) / self._bytes_per_s))

@@ -15,7 +15,7 @@ from kvledger.worker.memory.budget import Budget, beside_gpu
 from kvledger.worker.memory.layout import CacheLayout
 
 SIZES = {"DEVICE_BYTES", "PIECE_BYTES", "BATCH_BYTES", "COPY_BYTES", "BYTES_AT_ONCE"}
-"""Constants of a rank. Their modules differ between the commits that a benchmark compares."""
+"""Constants of a rank."""
 BYTE_S = 1 / 10e9 + 1 / PCIE_BYTES_PER_S
 """A loading thread copies 10 GB/s on a core of its own, and then the bytes cross PCIe."""
 
@@ -49,7 +49,7 @@ def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
 
 def slow_saves(stack: ExitStack, factor: int) -> None:
     """A save's copy out of the KV cache takes as long as a load's copy into it."""
-    staged = sys.modules["kvledger.worker.transfer.save.staged"]  # older commits lack this module
+    staged = sys.modules["kvledger.worker.transfer.save.staged"]
     fill_rows = staged.fill_rows
 
     def slower(group: Any, block_ids: Sequence[int], *rest: Any) -> None:

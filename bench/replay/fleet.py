@@ -104,9 +104,8 @@ def _remove_old_states(engine: SimulatedEngine) -> None:
 
 
 def _superseder(engine: SimulatedEngine) -> Any:
-    """None without recurrent state or windows, and in the early releases that `--against` can run."""
-    superseder = getattr(engine.connector.scheduler_side, "superseder", None) if engine.side == KVLEDGER else None
-    return superseder if superseder and hasattr(sys.modules[superseder.__module__], "real_time") else None
+    """None without recurrent state or windows."""
+    return engine.connector.scheduler_side._upkeep.superseder if engine.side == KVLEDGER else None  # noqa: SLF001
 
 
 def _settings(case: Case, folder: str) -> dict[str, Any]:

@@ -9,7 +9,7 @@ store, and a slow machine may favour kvledger by some tenths of a point.
   prefix cache of 524,288 tokens, or of the longest prompt. With Llama, two engines' caches hold 478 GiB for the
   published agents, and 320 GiB for the chats.
 - The engines take turns. The clock jumps to each request's timestamp, and moves 2 ms for each 512 computed tokens. It
-  also waits for kvledger's removal of old states, except with versions up to 0.6.0 under `--against`.
+  also waits for kvledger's removal of old states.
 - Copies take no simulated time. kvledger has `decline_slow_loads: false`, because it would measure their real time. The
   in-tree connector never declines a hit.
 - Token counts are divided by 32. A block has 8 KiB, and a state is larger in the model's proportion. With compression,

@@ -204,12 +204,6 @@ def test_an_unknown_benchmark_is_refused_with_the_names_there_are() -> None:
     assert "decode_steps" in run.stderr
 
 
-def test_the_name_of_a_removed_benchmark_is_accepted() -> None:
-    run = bench("rank", "prefill")
-    assert (run.returncode, run.stdout) == (0, "")
-    assert run.stderr.splitlines() == ["removed, so not measured: rank prefill"]
-
-
 def test_a_measure_runs_with_both_connectors(tmp_path: Path) -> None:
     run = bench("burst", "--quick", "--results", str(tmp_path), timeout_s=240)
     assert run.returncode == 0, run.stderr
@@ -269,7 +263,7 @@ def test_a_busy_gpu_counts_the_reads_of_two_commits_and_keeps_other_results(tmp_
     )
     assert run.returncode == 0, run.stderr
     reads = published(tmp_path / "busy_gpu" / "disk").notes["rows"]["reads of each file"]
-    assert {side: round(cell["typical"]) for side, cell in reads.items()} == {"kvledger": 1, "0.6.0": 2}
+    assert {side: round(cell["typical"]) for side, cell in reads.items()} == {"kvledger": 1, "0.9.0": 1}
     assert other.read_text() == "earlier"
 
 

@@ -14,6 +14,7 @@ from bench.replay.arrival import Arrival
 from bench.replay.engine import POOL_BLOCKS, Scaled, Tally, serve, sleeping_engine
 from bench.replay.models import MODELS
 from bench.replay.trace import Trace
+from bench.sides import BASELINE_COMMIT
 from bench.stores import installed
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
@@ -100,7 +101,7 @@ def test_a_store_holds_as_many_hybrid_prompts_for_both_connectors(side, model):
 
 @pytest.mark.deep
 def test_a_store_with_room_for_all_blocks_reaches_all_possible_hits():
-    found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against="e2db1c6"))
+    found = runs.run(Trace("three", ARRIVALS), replace(QUIET, models=("llama",), against=BASELINE_COMMIT))
     assert [one["hits"] for one in found.notes["replays"]] == [LONG + 3] * 6
     assert {round(share) for (share,) in found.curves[0].series.values()} == {50}
     assert all(None not in (one.in_tree, one.kvledger) for one in found.measures)

@@ -11,7 +11,6 @@ from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.simulated.link import STAGING_TOKENS
 from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.simulated.differential import search
-from tests.simulated.differential.earlier import findings_with
 from tests.simulated.differential.engine import running_store
 from tests.simulated.differential.rules import CROWDED, LATE_SAVE, OLD_MISS, PINNED_END, RACE, SWAP
 from tests.simulated.differential.workloads import COLD, FORGETFUL, INSTANT, RESET, USUAL, WARM, Ask, Setup, Workload
@@ -23,17 +22,9 @@ pytestmark = [
     since(36),
     pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning"),
 ]
-RELEASE_0_7, RELEASE_0_8 = "1175ceb7", "2cf16f75"
-FAULTS = {
-    6: (RELEASE_0_7, {"call"}),
-    11: (RELEASE_0_7, {"own cache"}),
-    12: (RELEASE_0_7, {"saved tokens", "hit tokens"}),
-    24: (RELEASE_0_7, {"first token"}),
-    21: (RELEASE_0_8, {"idle GPU"}),
-}
-"""By seed: a release, and the rules that it breaks."""
-SEEDS = (*FAULTS, 9, 14, 16, 821103751)
-"""Among them are a sliding window, priorities, recurrent state, and a cache that turns over during a save."""
+SEEDS = (6, 11, 12, 24, 21, 9, 14, 16, 821103751)
+"""The first five have found faults. The others have a sliding window, priorities, recurrent state, and a cache that turns over
+during a save."""
 
 
 class Case(NamedTuple):
@@ -78,13 +69,6 @@ def test_short_prompts_overtake_a_load_with_both_connectors(store):
     (one,) = search.compare(Setup(), [Workload((decoding, hit, *[short] * 16), WARM)], store)
     first_tokens_s = [outcome.requests[1].first_token_s for outcome in (one.plain[0], one.in_tree, one.ours)]
     assert first_tokens_s == pytest.approx([0.86, 1.70, 1.70], abs=0.01)
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize("seed", FAULTS)
-def test_the_faults_of_an_earlier_release_are_found(tmp_path, seed):
-    release, rules = FAULTS[seed]
-    assert findings_with(release, tmp_path, f"--seed={seed}", "--no-fleets") >= rules
 
 
 def test_a_failed_reset_is_a_finding_although_it_fails_with_the_in_tree_connector_too(store):

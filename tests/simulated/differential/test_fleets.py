@@ -8,14 +8,13 @@ from bench.fleets.fleet import FleetSetup, running_fleet
 from bench.fleets.traffic import Ask, Text
 from bench.harness import KVLEDGER
 from tests.simulated.differential import fleets
-from tests.simulated.differential.earlier import findings_with
 from tests.support.programs import missing
 from tests.support.releases import since
 
 # The in-tree connector's threads end by SystemExit.
 pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
-RELEASE_0_8, SEED = "2cf16f75", 2
-"""That release leased long prompts. With this seed, four engines then keep each other's prompts out of the store."""
+SEED = 2
+"""If long prompts got leases, four engines would keep each other's prompts out of the store with this seed."""
 SEED_OF_KNOWN_LOSS = 338169856
 """In its first traffic, the in-tree connector happens to gain from the saves that the store refuses."""
 
@@ -40,11 +39,6 @@ def test_a_prompt_that_one_engine_serves_from_its_own_cache_stays_in_the_store_f
     asks.append(Ask(40.0, 1, (popular, Text(99, 8)), answer=1))
     with running_fleet(KVLEDGER, FleetSetup(engines=2, block=64)) as fleet:
         assert fleet.play(sorted(asks)) == pytest.approx(100 * 2048 / 2056)
-
-
-@pytest.mark.deep
-def test_the_leases_of_an_earlier_release_are_found(tmp_path):
-    assert findings_with(RELEASE_0_8, tmp_path, f"--seed={SEED}", "--fleets") == {"fleet"}
 
 
 @pytest.fixture(scope="module")
