@@ -18,6 +18,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.mooncake.forwarding import ForwardingClient
 from kvledger.mooncake.native import one_per_key
 from kvledger.mooncake.selftest import MARK
+from kvledger.runtime.clock import wait_running
 from kvledger.runtime.faults import Faults
 
 logger = logging.getLogger(__name__)
@@ -28,8 +29,6 @@ GATE_TIMEOUT_S = 120.0
 
 def _wait(event: threading.Event, timeout_s: float) -> bool:
     """kvledger measures in running time. In real time, a pause of the process would swallow a delay."""
-    from kvledger.runtime.clock import wait_running  # not at the top: a test imports this module with kvledger 0.3.0
-
     return wait_running(event.wait, timeout_s)
 
 

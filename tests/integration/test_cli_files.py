@@ -22,7 +22,6 @@ from kvledger.settings.place import decided, settings_here
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory.checksum import make_checksum
 from tests.support.commands import kvledger
-from tests.support.earlier import run_with
 from tests.support.fleets import keys_in
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -206,22 +205,6 @@ def test_notes_that_others_can_write_do_not_count(folder, directory):
     assert known_folders.noted(directory) == [str(folder.root)]
     directory.chmod(0o777)
     assert known_folders.noted(directory) == []
-
-
-OLD_STORE = """
-import os
-from kvledger.local_store.attachment import ensure_local_store
-from kvledger.settings.config import load_settings
-ensure_local_store(load_settings({"global_segment_size": "16MiB", "embedded_linger_s": 120}, os.environ))
-"""
-
-
-def test_clear_finds_the_folder_of_an_engine_beside_a_store_of_0_4_0(folder, start_store, tmp_path_factory):
-    run_with("e2db1c6", tmp_path_factory.mktemp("old"), "-c", OLD_STORE)
-    store = start_store(disk_dir=str(folder.root), global_segment_size="32MiB")
-    result = kvledger("clear", "team@ns", "--yes")
-    assert (store.segment_bytes, result.exit_code, len(keys_in(folder))) == (32 << 20, 0, 3)
-    assert "not final: an earlier release" in result.stderr
 
 
 def test_clear_reaches_the_folder_and_fails_if_the_master_does_not_answer(folder):

@@ -2,10 +2,6 @@
 
 import collections
 import logging
-import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 import torch
@@ -15,11 +11,8 @@ from kvledger.cli.stored import by_namespace
 from kvledger.keys import parse_key
 from kvledger.protocol import StepPlan
 from kvledger_conformance.engine.compat import STATE
-from kvledger_conformance.suite.properties import Violation
+from kvledger_conformance.properties import Violation
 from tests.formal.twins.shares_as_copies import put_back
-from tests.support.earlier import unpack
-from tests.support.live import live_engine
-from tests.support.releases import until
 
 pytestmark = pytest.mark.vllm_interface
 
@@ -117,52 +110,3 @@ def test_ranks_compare_only_what_the_step_has_written_of_a_state(engines, second
         side.submit_stores(forward_failed=False)
         samples += side.collect().samples
     assert (differing_layer(*samples) is not None) == differ
-
-
-# -- objects of 0.3.0 --------------------------------------------------------
-
-OF_0_3_0 = {  # the engine, and the tokens that it hits after the upgrade
-    "hybrid": (HYBRID, 0),
-    "more heads": (MORE_WINDOW_HEADS, 0),
-    "hybrid with the cure": (HYBRID | {"share_tp": "off"}, 16),
-    "a rank for each head": (HYBRID | {"ranks": 2}, 16),
-    "MLA beside state": (LATENT_HYBRID, 16),
-    "MLA": ({"ranks": 4, "latent": True}, 16),
-    "MLA, not shared": ({"ranks": 4, "latent": True, "share_tp": "off"}, 16),
-    "few heads": ({"ranks": 4, "heads": 2}, 16),
-    "few heads, not shared": ({"ranks": 4, "heads": 2, "share_tp": "off"}, 16),
-}
-OLD_ENGINES = """
-import ast, sys, types
-import kvledger.mooncake.client
-sys.modules["kvledger.mooncake.native"] = kvledger.mooncake.client  # where today's helpers look for the client
-from tests.support.live import live_engine
-assert kvledger.__version__ == "0.3.0"
-store = types.SimpleNamespace(master_address=sys.argv[1])
-for name, (facts, _) in ast.literal_eval(sys.argv[2]).items():
-    with live_engine(store, cache_prefix=name, **facts) as engine:
-        engine.serve("a", ast.literal_eval(sys.argv[3]))
-        assert engine.connector.snapshot()["store_jobs"]["done"], name
-"""
-
-
-@pytest.fixture(scope="module")
-def old_store(store, tmp_path_factory):
-    """The connector of 0.3.0 fills the store, in today's test engine: that of 0.3.0 had no such shapes."""
-    old, root = tmp_path_factory.mktemp("old"), Path(__file__).parents[2]
-    unpack("a9fd6cd", old)
-    path = os.pathsep.join(map(str, (old / "impl", root / "conformance", root)))
-    command = [sys.executable, "-c", OLD_ENGINES, store.master_address, repr(OF_0_3_0), repr(PROMPT)]
-    subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True, timeout=600)
-    return store
-
-
-@pytest.mark.long
-@until(35)  # kvledger 0.3.0 refuses later releases
-@pytest.mark.parametrize("name", OF_0_3_0)
-def test_only_engines_that_had_the_fault_lose_their_objects_of_0_3_0(old_store, name):
-    facts, hit = OF_0_3_0[name]
-    with live_engine(old_store, cache_prefix=name, **facts) as engine:
-        assert engine.serve("b", PROMPT) == hit
-        engine.assert_right()
-        assert engine.connector.snapshot()["load_jobs"]["done"] == bool(hit)

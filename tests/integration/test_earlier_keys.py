@@ -6,10 +6,9 @@ import shutil
 
 from kvledger.identity import weights
 from kvledger.keys import fingerprint
-from tests.support.earlier import run_with
+from tests.support.earlier import run_in_last_release
 from tests.unit.identity.engines import COMMIT_A, engine_facts, make_model, make_snapshot, tensors
 
-RELEASE = "71efb5e8"
 SMALL_BYTES = 400_000
 """In both releases, this stands for the 256 MiB up to which all digests are equal."""
 IN_RELEASE = f"""
@@ -39,6 +38,6 @@ def test_the_namespaces_that_were_right_stay(tmp_path, monkeypatch):
     (file := tmp_path / "cases.json").write_text(json.dumps(cases))
     (tmp_path / "release").mkdir()
     monkeypatch.setitem(os.environ, "HF_HUB_OFFLINE", "1")
-    run_with(RELEASE, tmp_path / "release", "-c", IN_RELEASE, file)
+    run_in_last_release(tmp_path / "release", IN_RELEASE, file)
     monkeypatch.setattr(weights, "FULL_BELOW", SMALL_BYTES)
     assert {name: fingerprint(engine_facts(*case)) for name, case in cases.items()} == json.loads(file.read_text())

@@ -1,13 +1,14 @@
-"""The local store converts a disk that kvledger 0.3.0 has filled through real Mooncake."""
+"""The local store converts a disk that kvledger 0.3.0 has filled through real Mooncake, and a storage node serves such a disk."""
 
+import ctypes
 import json
 import os
-import shutil
 import signal
 from concurrent.futures import wait
 
 import pytest
 
+from harness.cluster import running_master
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import ensure_local_store, running_local_store
 from kvledger.local_store.migration import migrate
@@ -16,54 +17,18 @@ from kvledger.runtime.background import call_in_thread
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
 from tests.support.commands import kvledger
-from tests.support.earlier import run_with
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import python, wait_until
-from tests.support.stores import files_in
+from tests.support.releases import until
+from tests.support.samples import as_the_writers_machine, extract
+from tests.support.stores import client_of, files_in, store_service
 from tests.support.watched import file_of
 
-RELEASE_0_3_0 = "a9fd6cd"
 SIZE = 70_000
 NAMES = [bytes([number]) * 8 for number in range(6)]
 PLAIN = KeySpace(namespace="plain").object_keys(shard=0, names=NAMES)
 PREFIXED = KeySpace(namespace="ns", cache_prefix="a/b@ü").object_keys(shard=0, names=NAMES)
-SELF_TEST = "kvl2@plain@selftest-0123456789abcdef"
-OLD_STORE = """
-import ctypes, json, os, sys, time
-from kvledger.local_store.lease import ensure_local_store
-from kvledger.mooncake.client import MooncakeClient
-from kvledger.settings.config import load_settings
-
-values, keys, size = map(json.loads, sys.argv[1:])
-settings = load_settings(values, {})
-lease = ensure_local_store(settings)
-try:
-    client = MooncakeClient.connect(lease.storage(settings).client(), segment_bytes=0, buffer_bytes=0, name="old")
-    for key in keys:
-        memory = ctypes.create_string_buffer((key.encode() * size)[:size], size)
-        deadline = time.monotonic() + 60  # on a busy host, this store has refused a put for want of room
-        while (codes := client.put([key], [[ctypes.addressof(memory)]], [[size]])) != [0]:
-            assert time.monotonic() < deadline, codes
-            time.sleep(0.1)
-finally:
-    lease.stop()
-os._exit(0)
-"""
-OLD_ENGINE = """
-import json, pathlib, sys
-from kvledger.local_store.lease import ensure_local_store
-from kvledger.settings.config import load_settings
-from tests.support.live import PROMPT, live_engine, on_embedded
-
-values = json.loads(sys.argv[1])
-lease = ensure_local_store(load_settings(values, {}))
-try:
-    with live_engine(lease, around=on_embedded(pathlib.Path(values["embedded_dir"])), ranks=2, heads=4) as engine:
-        engine.serve("cold", PROMPT)
-finally:
-    lease.stop()
-"""
 KILLED_MIGRATION = """
 import os, pathlib, signal, sys
 from kvledger.tiers.disk.tier import DiskTier
@@ -96,19 +61,10 @@ def bucket_of(key, root):
     return next(file for file in files_in(root) if key.encode() in file.read_bytes()[:200])
 
 
-@pytest.fixture(scope="module")
-def filled_by_0_3_0(tmp_path_factory):
-    old = tmp_path_factory.mktemp("old")
-    values = {"embedded_dir": str(old / "store"), "disk_dir": str(old / "disk"), "global_segment_size": "16MiB"}
-    arguments = map(json.dumps, (values, [*PLAIN, *PREFIXED, SELF_TEST], SIZE))
-    run_with(RELEASE_0_3_0, old, "-c", OLD_STORE, *arguments)
-    assert len(files_in(old / "disk")) == 13
-    return old / "disk"
-
-
 @pytest.fixture
-def root(filled_by_0_3_0, tmp_path):
-    return shutil.copytree(filled_by_0_3_0, tmp_path / "disk")
+def root(tmp_path):
+    """Has the objects of `PLAIN` and `PREFIXED`, and one of a self-test."""
+    return extract("ssd-objects-a9fd6cd", tmp_path / "disk")
 
 
 def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_path):
@@ -122,11 +78,24 @@ def test_the_local_store_converts_each_block_and_leaves_no_old_file(root, tmp_pa
     assert "has ended; objects converted: 12" in (tmp_path / "store" / "daemon.log").read_text()
 
 
-@pytest.mark.deep
-def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(start_store, tmp_path, tmp_path_factory):
-    root = tmp_path / "disk"
-    values = {"embedded_dir": str(tmp_path / "store"), "disk_dir": str(root), "global_segment_size": "16MiB"}
-    run_with(RELEASE_0_3_0, tmp_path_factory.mktemp("old"), "-c", OLD_ENGINE, json.dumps(values))
+@pytest.mark.long
+def test_a_storage_node_serves_each_object_of_such_a_disk(root, tmp_path):
+    keys = PLAIN + PREFIXED
+    rows = [ctypes.create_string_buffer(SIZE) for _ in keys]
+    with running_master(tmp_path, "--enable_offload=true") as master:
+        settings = {"master_server_address": master.master_address, "master_http": f"127.0.0.1:{master.metrics_port}"}
+        with store_service(tmp_path / "log", **settings, global_segment_size="16MiB", ssd_tier_dir=str(root)):
+            client = client_of(master.master_address)
+            client.get(keys, [[ctypes.addressof(row)] for row in rows], [[SIZE]] * len(keys))
+            client.close(5.0)
+    assert {key: row.raw for key, row in zip(keys, rows, strict=True)} == bytes_of(keys)
+
+
+@until(32)  # the release of vLLM is in the sample's keys
+@pytest.mark.long
+def test_an_engine_hits_what_an_engine_of_0_3_0_left_on_the_disk(start_store, tmp_path, monkeypatch):
+    as_the_writers_machine(monkeypatch)
+    root = extract("ssd-engine-a9fd6cd", tmp_path / "disk")
     lease = start_store(disk_dir=str(root))
     wait_until(lambda: os.listdir(root) == ["kvledger-files-1"])
     listed = kvledger("keys", "--json", "--sample", "99")

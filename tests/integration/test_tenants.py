@@ -1,32 +1,27 @@
 """Tenants share no new KV, keep the KV of 0.8.0, and see their own figures and objects."""
 
 import json
-import types
 
 import pytest
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cli.verify.store import Store
 from kvledger.keys import KeySpace, tenant_tag
-from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.codes import Code, describe
 from kvledger.observe import metrics
 from kvledger.observe.store_size import say_store_size
 from kvledger.observe.store_watch import space_of, watch_store
-from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
-from tests.support.earlier import run_with
 from tests.support.fleets import HIT, PROMPTS, empty_memory, fleet, keys_in, serve_all
-from tests.support.live import on_embedded
+from tests.support.releases import until
+from tests.support.samples import as_the_writers_machine, extract, sample
 from tests.support.secret_files import FIRST, write_secrets
 from tests.support.storage import storage_of
 from tests.support.stores import put_bytes
 from tests.support.tenants import MIB, TenantStore, store_with_tenants
 
-RELEASE_0_8 = "2cf16f75"
 ODD = '../a@"b"'
 """Mooncake escapes the quotes in some of its metrics."""
 
@@ -73,75 +68,56 @@ def test_a_master_that_ignores_tenants_keeps_the_objects_of_named_tenants_apart(
     ]
 
 
-OLD_ENGINES = """
-import ast, sys, types
-from pathlib import Path
-from tests.support.fleets import PROMPTS, serve_all
-from tests.support.live import live_engine, on_embedded
-for facts in ast.literal_eval(sys.argv[2]):
-    if "embedded_dir" in facts:
-        facts["around"] = on_embedded(Path(facts.pop("embedded_dir")))
-    with live_engine(types.SimpleNamespace(master_address=sys.argv[1]), num_blocks=129, **facts) as engine:
-        serve_all(engine, PROMPTS[:2])
-"""
+OLD_PROMPT = list(range(100, 117))
+"""The tenant "a" has stored it with 0.8.0, under keys without a tenant."""
 
 
-def fill_with_0_8(store, engines, tmp_path_factory):
-    run_with(RELEASE_0_8, tmp_path_factory.mktemp("old"), "-c", OLD_ENGINES, store.master_address, repr(engines))
-
-
+@until(32)  # the release of vLLM is in the sample's keys
 @pytest.mark.deep
-def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(tenants, tmp_path, tmp_path_factory):
-    secret = str(write_secrets(tmp_path / "secret", FIRST))
-    kinds = {
-        "plain": {},
-        "compressed": {"compression": "zstd"},
-        "sealed": {"secret_file": secret},
-        "unchecked": {"integrity": "off"},
-        "two ranks": {"ranks": 2, "heads": 4},
-        "states": {"windows": (None, 6, STATE)},
-    }
-    old = [
-        facts | {"cache_prefix": name, "tenant_id": "a", "disk_dir": str(tmp_path / name)}
-        for name, facts in kinds.items()
-    ]
-    fill_with_0_8(tenants, old, tmp_path_factory)
+@pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "unchecked", "two ranks", "states"])
+def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(tenants, tmp_path, monkeypatch, kind):
+    as_the_writers_machine(monkeypatch)
+    old = sample("objects-2cf16f75")
+    facts = old["engines"][f"tenant, {kind}"]["settings"]
+    if "secret_file" in facts:
+        facts["secret_file"] = write_secrets(tmp_path / "secret", FIRST)
+    with tenants.client("a") as client:
+        assert all(put_bytes(client, [key], bytes.fromhex(data)) == [0] for key, data in old["objects"].items())
     with fleet(tenants, tmp_path, "") as start:
-        for facts in old:
-            from_memory = start(**facts | {"disk_dir": None, "role": "kv_consumer"})
-            assert serve_all(from_memory, PROMPTS[:2]) == [HIT] * 2, facts
+        from_memory = start(**facts, role="kv_consumer")
+        assert serve_all(from_memory, [OLD_PROMPT]) == [HIT]
         empty_memory(from_memory)
-    for facts in old:
-        with fleet(tenants, tmp_path, "") as start:
-            default, a, b = (start(**facts | {"tenant_id": name}) for name in ("default", "a", "b"))
-            assert serve_all(default, PROMPTS[2:3]) == [0]
-            assert serve_all(a, PROMPTS[:4]) == [HIT, HIT, 0, 0], facts
-            assert serve_all(b, PROMPTS[2:4]) == [0, 0], facts
-            assert serve_all(default, PROMPTS[3:4]) == [0], facts
 
-            # The changelog's command ends the sharing of the old files. What a tenant has hit, it has stored again.
-            result = command(tenants, "default", "keys", "--json", "--disk-dir", facts["disk_dir"])
-            listed = [row["namespace"] for row in json.loads(result.stdout)["namespaces"]]
-            (shared,) = [name for name in listed if any(other.startswith(f"{name}-t") for other in listed)]
-            result = command(tenants, "default", "clear", shared, "--force", "--yes", "--disk-dir", facts["disk_dir"])
-            assert result.exit_code == 0, result.output
-            assert serve_all(b, PROMPTS[:2]) == [0, 0], facts
-            if "windows" not in facts:
-                assert serve_all(a, PROMPTS[:2]) == [HIT] * 2, facts
-            for engine in (default, a, b):  # the other tests of this store expect empty tenants
-                engine.clients["rank0"]._inner.remove_by_prefix("kvl", force=True)
+    facts["disk_dir"] = str(extract("disk-2cf16f75", tmp_path / "disk"))
+    with fleet(tenants, tmp_path, "") as start:
+        default, a, b = (start(**facts | {"tenant_id": name}) for name in ("default", "a", "b"))
+        assert serve_all(default, PROMPTS[2:3]) == [0]
+        assert serve_all(a, [OLD_PROMPT, *PROMPTS[2:4]]) == [HIT, 0, 0]
+        assert serve_all(b, PROMPTS[2:4]) == [0, 0]
+        assert serve_all(default, PROMPTS[3:4]) == [0]
+
+        # The changelog's command ends the sharing of the old files. What a tenant has hit, it has stored again.
+        result = command(tenants, "default", "keys", "--json", "--disk-dir", facts["disk_dir"])
+        listed = [row["namespace"] for row in json.loads(result.stdout)["namespaces"]]
+        (shared,) = [name for name in listed if any(other.startswith(f"{name}-t") for other in listed)]
+        result = command(tenants, "default", "clear", shared, "--force", "--yes", "--disk-dir", facts["disk_dir"])
+        assert result.exit_code == 0, result.output
+        assert serve_all(b, [OLD_PROMPT]) == [0]
+        if "windows" not in facts:
+            assert serve_all(a, [OLD_PROMPT]) == [HIT]
+        for engine in (default, a, b):  # the other tests of this store expect empty tenants
+            engine.clients["rank0"]._inner.remove_by_prefix("kvl", force=True)
 
 
-@pytest.mark.deep
-def test_a_tenant_hits_its_objects_in_a_local_store_of_0_8(tmp_path, tmp_path_factory):
-    nowhere, place = types.SimpleNamespace(master_address=""), tmp_path / "store"
-    try:
-        fill_with_0_8(nowhere, [{"tenant_id": "a", "embedded_dir": str(place)}], tmp_path_factory)
-        with fleet(nowhere, tmp_path, "") as start:
-            assert serve_all(start(tenant_id="a", around=on_embedded(place)), PROMPTS[:3]) == [HIT, HIT, 0]
-    finally:
-        if running := find_local_store(load_settings({"embedded_dir": str(place)}, {})):
-            running.stop()
+@until(32)
+@pytest.mark.long
+def test_a_tenant_reads_only_the_tenantless_files_that_0_9_has_listed(store, tmp_path, monkeypatch):
+    """After the files of 0.8.0, the default tenant has stored a second prompt with 0.9.0."""
+    as_the_writers_machine(monkeypatch)
+    disk, prompts = extract("earlier-71efb5e8", tmp_path / "disk"), [OLD_PROMPT, list(range(200, 217))]
+    with fleet(store, tmp_path, "tenant, plain") as start:
+        assert serve_all(start(tenant_id="a", disk_dir=str(disk)), prompts) == [HIT, 0]
+        assert serve_all(start(disk_dir=str(disk)), prompts) == [HIT, HIT]
 
 
 # -- figures -------------------------------------------------------------------

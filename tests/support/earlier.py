@@ -6,39 +6,29 @@
 import enum
 import inspect
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 
-from bench.commits import add_todays_names
+from bench import commits
+from scripts.selection import PREVIOUS
 from tests.support.programs import missing
 
-LAST_RELEASE = "71efb5e8"
 PROMISED = json.loads((Path(__file__).parents[1] / "unit" / "promises.json").read_bytes())
 P = inspect.Parameter
 
 
-def unpack(commit, folder):
-    """Put the files of that commit into the folder."""
-    archive = subprocess.run(
-        ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=False
-    )
-    if archive.returncode:
-        missing(f"this checkout does not have commit {commit}")
-    subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-    add_todays_names(Path(folder))
-    # Both releases must simulate the same model. Up to 0.7.0, its KV could be NaN, which today's saves refuse.
-    oracle = Path(folder, "conformance/kvledger_conformance/engine/oracle.py")
-    source = oracle.read_text(encoding="utf-8")
-    oracle.write_text(source.replace("(x >> 29)) & MASK", "(x >> 29)) & MASK & ~(1 << 30)"), encoding="utf-8")
+def unpack_last_release(folder):
+    if not commits.exists(PREVIOUS):
+        missing(f"this checkout does not have commit {PREVIOUS}")
+    commits.unpack(PREVIOUS, folder)
 
 
-def run_with(commit, folder, *arguments):
-    """Run Python with the code and the test helpers of that commit, which are put into the folder."""
-    unpack(commit, folder)
-    environment = os.environ | {"PYTHONPATH": "impl:conformance:."}
-    subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, check=True, timeout=600)
+def run_in_last_release(folder, program, *arguments):
+    """Run a program's text with the code and the test helpers of that release, which are put into the folder."""
+    unpack_last_release(folder)
+    command = [sys.executable, "-c", program, *arguments]
+    subprocess.run(command, cwd=folder, env=commits.variables(folder), check=True, timeout=600)
 
 
 def json_types(value, path=""):

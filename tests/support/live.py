@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -20,9 +20,13 @@ from kvledger.assembly import Parts
 from kvledger.cache.layers import PLACE_BYTES
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
+from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
+from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.worker.memory.sealing import SEAL_BYTES
+from kvledger.worker.transfer.codec import open_object
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
@@ -30,11 +34,6 @@ from kvledger_conformance.suite.kvledger import StreamFence
 from kvledger_conformance.suite.targets import Target, running
 from tests.support.clients import connect
 from tests.support.limits import HANG_S
-
-# tests/integration/test_copies.py runs this module with kvledger 0.3.0, so newer modules are not imported at the top.
-if TYPE_CHECKING:
-    from kvledger.local_store.attachment import LocalStore
-    from kvledger.secret import Secret
 
 PROMPT = list(range(100, 120))
 """Five blocks. A hit has four of them at most: a token is always left to compute."""
@@ -62,11 +61,11 @@ class FaultyConnector(MooncakeLedgerConnector):
 class LiveEngine(Engine):
     """An engine that runs in real time. Made by `live_engine`."""
 
-    store: "LocalStore"
+    store: LocalStore
     clients: dict[str, FaultyStore]
     cache_prefix: str
     format: int
-    secrets: tuple["Secret", ...]
+    secrets: tuple[Secret, ...]
     direct: bool
     """Whether objects have the order of direct transfers: one layer of a block after the other."""
 
@@ -167,8 +166,6 @@ class LiveEngine(Engine):
 
     def poisoned(self) -> list[str]:
         """Keys whose stored bytes are not what their block hash stands for."""
-        from kvledger.worker.memory.sealing import SEAL_BYTES
-
         reader = self.clients["rank0"]._inner  # faults are for the engine
         most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2) + SEAL_BYTES // 8
         buffer = torch.zeros(most, dtype=torch.int64)
@@ -198,9 +195,6 @@ class LiveEngine(Engine):
 
     def _read(self, key: str, buffer: torch.Tensor, size: int) -> bool:
         """Whether `buffer` now begins with the plain object, and the object has this size."""
-        from kvledger.worker.memory.sealing import SEAL_BYTES
-        from kvledger.worker.transfer.codec import open_object
-
         reader = self.clients["rank0"]._inner
         if not self.secrets:
             return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
@@ -223,7 +217,7 @@ class LiveEngine(Engine):
 
 @contextlib.contextmanager
 def live_engine(
-    store: "LocalStore",
+    store: LocalStore,
     *,
     cache_prefix: str = "",
     connector: type = FaultyConnector,
@@ -255,7 +249,7 @@ def live_engine(
         assert isinstance(engine, LiveEngine)
         engine.store, engine.clients, engine.cache_prefix = store, clients, cache_prefix
         engine.format = engine.connector.scheduler_side.keys.format
-        engine.secrets = getattr(engine.connector.scheduler_side.keys, "secrets", ())  # 0.3.0 has none
+        engine.secrets = engine.connector.scheduler_side.keys.secrets
         engine.direct = settings.get("transfer_mode") == "direct" or "protocol" in settings
         yield engine
 

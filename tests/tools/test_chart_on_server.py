@@ -10,7 +10,7 @@ import yaml
 
 from tests.support.charts import CHART, REQUIRED
 from tests.support.cluster import Cluster
-from tests.support.earlier import LAST_RELEASE, unpack
+from tests.support.earlier import unpack_last_release
 
 pytestmark = [pytest.mark.long, pytest.mark.covers("deploy/", "impl/kvledger/settings/")]
 
@@ -106,7 +106,7 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
 
 
 def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path):
-    unpack(LAST_RELEASE, tmp_path)
+    unpack_last_release(tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")
     before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tests.support.charts import CHART, DEPLOY, compose, output, render, started_with
-from tests.support.earlier import LAST_RELEASE, run_with, unpack
+from tests.support.earlier import run_in_last_release, unpack_last_release
 from tests.tools.test_chart import EVERYTHING
 from tests.tools.test_chart_commands import with_values
 
@@ -36,7 +36,7 @@ MONITORING = ("PrometheusRule/", "ConfigMap/")
 @pytest.fixture(scope="module")
 def earlier(tmp_path_factory):
     folder = tmp_path_factory.mktemp("old")
-    unpack(LAST_RELEASE, folder)
+    unpack_last_release(folder)
     return folder / "deploy"
 
 
@@ -112,4 +112,4 @@ def test_the_image_of_the_last_release_accepts_todays_settings(tmp_path):
     pods = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] in ("Deployment", "DaemonSet")]
     given = [started_with(pod["containers"][0])[1] for pod in pods]
     given += [with_values(service["environment"]) for service in compose(DISK_SIZE="9GiB").values()]
-    run_with(LAST_RELEASE, tmp_path, "-c", READER, json.dumps(given))
+    run_in_last_release(tmp_path, READER, json.dumps(given))

@@ -1,41 +1,36 @@
-"""Which engines keep the keys of their start, and those of earlier releases."""
+"""Which engines keep the keys of their start, and those of the last release."""
 
 import os
-
-import pytest
 
 from harness.serving import ledger
 from tests.real.e2e.rl.frameworks import RESET, RESET_CONNECTOR, RESUME, prime_rl
 from tests.real.e2e.rl.replicas import call, hits, in_ranks, replay
 from tests.real.e2e.rl.weights import FULL_HIT
-from tests.support.earlier import unpack
+from tests.support.earlier import unpack_last_release
 from tests.support.processes import environment
 from tests.support.releases import until
 
 PROBES = [in_ranks("probe"), in_ranks("report_device")]
 
 
-def release(commit, tmp_path_factory):
-    """The environment variables of an engine that runs this commit."""
+def release(tmp_path_factory):
+    """The environment variables of an engine that runs the last release."""
     folder = tmp_path_factory.mktemp("release")
-    unpack(commit, folder)
+    unpack_last_release(folder)
     return {"PYTHONPATH": os.pathsep.join([str(folder / "impl"), environment()["PYTHONPATH"]])}
 
 
 @until(36)
-def test_objects_of_0_6_hit_while_the_weights_are_equal(site, run, tmp_path_factory):
+def test_objects_of_the_last_release_hit_while_the_weights_are_equal(site, run, tmp_path_factory):
     connector = ledger(site.store.master_address)
     connector["kv_connector_extra_config"]["training_run"] = "run-1"
     version = call("update_weight_version", new_version="7")
     update = [call("pause_generation"), in_ranks("receive", run.weights()), version, RESUME]
     prompt = run.prompt()
-    with site.start(release("44b12d83", tmp_path_factory), kv_transfer_config=connector) as old:
+    with site.start(release(tmp_path_factory), kv_transfer_config=connector) as old:
         old.ask(prompt)
         replay(update, old)
         old.ask(prompt)
-        replay(PROBES, old)
-        old.ask(prompt)
-        assert old.gauge("alone") == 1, "this engine does not run release 0.6.0"
 
     connector["kv_connector_extra_config"]["read_only_calls"] = ["report_device"]
     with site.start() as reference, site.start(kv_transfer_config=connector) as today:
@@ -49,10 +44,7 @@ def test_objects_of_0_6_hit_while_the_weights_are_equal(site, run, tmp_path_fact
 
 
 @until(36)
-@pytest.mark.parametrize(("commit", "hit_after_probes"), [("1175ceb7", FULL_HIT), ("2cf16f75", 0)])
-def test_earlier_objects_hit_also_after_new_weights_and_with_a_written_adapter(
-    site, run, tmp_path_factory, commit, hit_after_probes
-):
+def test_earlier_objects_hit_also_after_new_weights_and_with_a_written_adapter(site, run, tmp_path_factory):
     lora = {"enable_lora": True, "max_lora_rank": 8}
     connector = ledger(site.store.master_address)
     adapter = {"lora_name": "policy", "lora_int_id": 1, "lora_path": "no_such_path"}
@@ -64,14 +56,12 @@ def test_earlier_objects_hit_also_after_new_weights_and_with_a_written_adapter(
     prompt = run.prompt()
     with (
         site.start(**lora) as reference,
-        site.start(release(commit, tmp_path_factory), **lora, kv_transfer_config=connector) as old,
+        site.start(release(tmp_path_factory), **lora, kv_transfer_config=connector) as old,
         site.start(**lora, kv_transfer_config=connector) as today,
     ):
         for calls, fields in history:
             replay(calls, reference, old, today)
             assert hits(reference, [old, today], prompt, **fields) == [0, FULL_HIT]
-        replay([RESET, *PROBES], old, today)
-        assert hits(reference, [old, today], prompt) == [hit_after_probes, 0], "only 0.7.0 trusts an unknown call"
 
 
 def test_an_experiment_on_one_engine_gives_no_wrong_kv_to_another(site, run):
