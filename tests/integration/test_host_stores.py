@@ -114,7 +114,7 @@ def test_show_describes_the_store_of_this_host_and_a_second_store_says_that_it_s
     assert "another store has its socket" in (tmp_path / "1.log").read_text()
     config = json.dumps({"kv_connector_extra_config": cluster.on(1)})
     shown = kvledger("store", "show", "--kv-transfer-config", config).stdout
-    assert "memory   32.0 MiB\n" in shown
+    assert "memory   32 MiB\n" in shown
 
 
 @pytest.mark.parametrize("kind", ["a file", "a folder that a group writes to"])

@@ -63,7 +63,7 @@ def test_show_describes_a_store_in_use_and_stop_ends_it(store: Command, tmp_path
             "log": str(tmp_path / "daemon.log"),
         }
         text = store("show").stdout
-        for fact in (running.master_address, "16.0 MiB", str(os.getpid()), "30 min", str(tmp_path / "daemon.log")):
+        for fact in (running.master_address, "16 MiB", str(os.getpid()), "30 min", str(tmp_path / "daemon.log")):
             assert fact in text
 
         assert store("stop").exit_code == 0

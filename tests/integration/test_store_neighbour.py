@@ -79,7 +79,7 @@ def test_a_start_that_fails_leaves_no_store(here):
 def test_the_command_grows_a_running_store_and_a_larger_store_is_said(here, tmp_path, caplog):
     ensure_local_store(here()).release()
     with store_service(tmp_path / "log", embedded_dir=str(tmp_path), global_segment_size="48MiB"):
-        assert "memory 48.0 MiB" in (tmp_path / "log").read_text()
+        assert "memory 48 MiB" in (tmp_path / "log").read_text()
     ensure_local_store(here()).release()
     assert "50331648 bytes, more than the 16777216 asked for" in caplog.text
 

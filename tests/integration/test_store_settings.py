@@ -24,7 +24,7 @@ def test_the_store_only_remembers_the_folder_and_show_names_its_problem(start_st
     info = start_store("service", disk_dir="disk", disk_size="1GiB").info
     assert (info.disk, info.disk_bytes, info.ssd_tier) == (str(tmp_path / "disk"), 1024 * MIB, False)
     assert read_space(f"127.0.0.1:{info.metrics_port}").capacity == {"memory": 16 * MIB}
-    assert f"1.00 GiB in {tmp_path / 'disk'}, 0.0 MiB used\n" in store_command("show")
+    assert f"1 GiB in {tmp_path / 'disk'}, 0 bytes used\n" in store_command("show")
     shown = json.loads(store_command("show", "--json"))
     assert (shown["disk_bytes"], shown["disk_used_bytes"]) == (1024 * MIB, 0)
     assert not (tmp_path / "disk").exists()
@@ -43,9 +43,9 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
         os.kill(getattr(lease, killed), signal.SIGKILL)
         assert lease.wait_ended(HANG_S)
         lease = start_store()
-        assert lease.info.describe() == f"memory 32.0 MiB, disk 1.00 GiB in {tmp_path / 'disk'}"
+        assert lease.info.describe() == f"memory 32 MiB, disk 1 GiB in {tmp_path / 'disk'}"
     store_command("stop")
-    assert start_store().info.describe() == "memory 16.0 MiB, no disk tier"
+    assert start_store().info.describe() == "memory 16 MiB, no disk tier"
 
 
 def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start_store, tmp_path):

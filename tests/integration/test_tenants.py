@@ -174,7 +174,7 @@ def test_the_start_names_the_quota_and_a_master_that_ignores_the_tenant(tenants,
     )
     size = say_store_size(storage_of(tenants.values("team")), plan, None)
     assert size.memory_bytes == 8 * MIB
-    assert "in the tenant's quota of 8.0 MiB" in size.text
+    assert "in the tenant's quota of 8 MiB" in size.text
     assert "raise the quota" in caplog.text
     engines(tenant_id="team", master_http=f"127.0.0.1:{store.metrics_port}")
     assert "the master ignores tenant_id" in caplog.text

@@ -19,9 +19,9 @@ PLAN = GroupPlan(
 @pytest.mark.parametrize(
     ("gibibytes", "text", "warning"),
     [
-        (4, "holds about 25,552 tokens in 4.00 GiB", "holds about 25,552 tokens, and this engine's cache 320,000"),
+        (4, "holds about 25,552 tokens in 4 GiB", "holds about 25,552 tokens, and this engine's cache 320,000"),
         (4, "own cache holds 320,000 tokens", "kvledger store resize 151GiB"),
-        (151, "holds about 964,848 tokens in 151.00 GiB", ""),
+        (151, "holds about 964,848 tokens in 151 GiB", ""),
         (0, "has an unknown size (", ""),
         (0, "). This engine's own cache holds 320,000 tokens, so give the store 151 GiB", ""),
     ],
@@ -67,5 +67,5 @@ def test_the_line_names_the_store_its_disk_tier_and_its_encryption(values, descr
 
 def test_a_disk_counts(caplog):
     size = say_store_size(storage_of({"disk_dir": "/disk"}), PLAN, 4 << 30, 200 << 30)
-    assert "and about 1,523,712 in 200.00 GiB of disk" in size.text
+    assert "and about 1,523,712 in 200 GiB of disk" in size.text
     assert not caplog.records

@@ -4,9 +4,9 @@ import math
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from kvledger.cli import units
 from kvledger.cli.plan.report import Report
 from kvledger.cli.plan.show import ROUTED
+from kvledger.mooncake.host.memory import readable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -99,6 +99,6 @@ def _label_sizes(axes: "Axes", sizes: Sequence[int]) -> None:
     for size in sizes:
         if all(abs(math.log(size / other)) >= room for other in labelled):
             labelled.append(size)
-    axes.set_xticks(labelled, [units.size(size).replace(" ", "\n") for size in labelled])
+    axes.set_xticks(labelled, [readable(size).replace(" ", "\n") for size in labelled])
     axes.minorticks_off()
     axes.set_xlabel("size of the tier")

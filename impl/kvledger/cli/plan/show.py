@@ -8,6 +8,7 @@ from kvledger.analysis.sizing.routing import Routing
 from kvledger.cli import units
 from kvledger.cli.common import console, wide_console
 from kvledger.cli.plan.report import CLEAR_GAIN, OtherRouting, Report, Today, write_back_pays
+from kvledger.mooncake.host.memory import readable
 
 BAR = 20
 ROUTED = {Routing.RECORDED: "as recorded", Routing.RANDOM: "at random", Routing.SESSION: "by session"}
@@ -42,11 +43,11 @@ def _traffic(report: Report) -> Iterator[str]:
     if report.model is not None:
         yield f"The model is {report.model}."
     state = (
-        f" A prompt's Mamba state and sliding windows take {units.size(report.state_bytes)}."
+        f" A prompt's Mamba state and sliding windows take {readable(report.state_bytes)}."
         if report.state_bytes
         else ""
     )
-    yield f"A token takes {units.size(report.token_bytes)} in the store.{state}"
+    yield f"A token takes {readable(report.token_bytes)} in the store.{state}"
     if report.prompt_tokens_per_second is None:
         yield "The requests span no time, so there are no rates and no wear."
     else:
@@ -115,7 +116,7 @@ def _legend(report: Report) -> Iterator[str]:
     if report.write_back_applies:
         yield 'Except for the hit rate "with write-back", the tables are for the default policy, write-through.'
     if report.today is not None and report.today.memory_bytes:
-        memory = units.size(report.today.memory_bytes)
+        memory = readable(report.today.memory_bytes)
         yield f"A disk reads only what the memory of {memory} lacks. A smaller disk adds nothing."
     if not all(row.fills for row in report.sizes):
         yield "* The requests do not fill this size. A longer period may show more hits."
@@ -128,16 +129,16 @@ def _today(report: Report, today: Today) -> Iterator[str]:
         yield "The engines currently use write-back, so these figures are for write-back."
     if today.memory_bytes:
         gain = _gain(report, today.hit_rate_without_disk - report.hit_rate_without_store)
-        yield f"The current memory of {units.size(today.memory_bytes)} has a hit rate of {today.hit_rate_without_disk:.1%}. {gain}"
+        yield f"The current memory of {readable(today.memory_bytes)} has a hit rate of {today.hit_rate_without_disk:.1%}. {gain}"
         yield from _reads(today.memory_read_bytes_per_second, today.memory_peak_read_bytes_per_second)
     if today.tier == "disk":
         gain = _gain(report, today.hit_rate - today.hit_rate_without_disk)
-        yield f"The current disk of {units.size(today.disk_bytes)} has a hit rate of {today.hit_rate:.1%}. {gain}"
+        yield f"The current disk of {readable(today.disk_bytes)} has a hit rate of {today.hit_rate:.1%}. {gain}"
         yield from _reads(today.disk_read_bytes_per_second, today.disk_peak_read_bytes_per_second)
         if today.written_bytes_per_day is not None:
             yield f"  It takes {_scaled(today.written_bytes_per_day, 1e12)} TB of writes a day."
     elif today.disk_bytes:
-        yield f"The current disk of {units.size(today.disk_bytes)} adds no hits, because it is smaller than the memory."
+        yield f"The current disk of {readable(today.disk_bytes)} adds no hits, because it is smaller than the memory."
     changes = {
         f"Twice the {today.tier}": today.hit_rate_with_twice_the_size,
         "Compression of bf16 KV": today.hit_rate_with_compression,
@@ -175,7 +176,7 @@ def _write_policy_by_size(report: Report) -> Iterator[str]:
     rows = [row for row in report.sizes if write_back_pays(row.memory_hit_rate, row.memory_hit_rate_with_write_back)]
     points = f"{100 * CLEAR_GAIN:g} points"
     if rows:
-        *others, last = (units.size(row.bytes) for row in rows)
+        *others, last = (readable(row.bytes) for row in rows)
         sizes = f"{', '.join(others)} or {last}" if others else last
         yield f"Choose write_policy: write_back for a memory of {sizes}, where it gains at least {points}."
         yield _COST_OF_WRITE_BACK
@@ -205,7 +206,7 @@ def _other_routing(other: OtherRouting) -> Iterator[str]:
 
 
 def _size(size: int, *, fills: bool) -> str:
-    return units.size(size) if fills else f"* {units.size(size)}"
+    return readable(size) if fills else f"* {readable(size)}"
 
 
 def _bar(share: float) -> str:

@@ -26,7 +26,11 @@ def memory_available(proc: Path = Path("/proc"), cgroups: Path = CGROUPS) -> int
 
 
 def readable(size: float) -> str:
-    return f"{size / (1 << 30):.2f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.1f} MiB"
+    """A number of bytes, for people."""
+    for unit, power in (("PiB", 5), ("TiB", 4), ("GiB", 3), ("MiB", 2), ("KiB", 1)):
+        if size >= 1024**power:
+            return f"{size / 1024**power:.4g} {unit}"
+    return f"{size:.0f} bytes"
 
 
 def shared_in_use() -> int:
