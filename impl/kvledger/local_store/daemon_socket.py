@@ -7,7 +7,8 @@ however that ends. Such a socket has no file permissions, so both sides ask the 
 A store that has joined somebody else's master has a name of its own (`host_socket`). With `embedded_dir` that socket is a
 file, so that containers with separate networks can share it through a volume.
 
-A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or an error.
+A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or an error. Both sides ignore
+fields that they do not know, because another release may say more.
 """
 
 import contextlib
@@ -23,7 +24,9 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
+
+import msgspec
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
@@ -168,7 +171,7 @@ class DaemonInfo:
     resident_bytes: int = dataclasses.field(default=0, compare=False)
     """The memory that the daemon has taken so far."""
     has_tenants_in_keys: bool = True
-    """Always true. Without this field, a running engine of 0.9.0 with a named tenant would load the default tenant's KV."""
+    """Always true. Engines of 0.9.0 read it, and without it, a named tenant would load the default tenant's KV."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""
@@ -197,9 +200,9 @@ def read_request(line: bytes) -> Request:
     """A guest's line.
 
     Raises:
-        ValueError, TypeError: this release does not understand it.
+        ValueError, ValidationError: this release does not understand it.
     """
-    return Request(**_known_fields(Request, json.loads(line)))
+    return msgspec.convert(json.loads(line), Request)
 
 
 def read_answer(line: bytes) -> DaemonInfo:
@@ -216,12 +219,7 @@ def read_answer(line: bytes) -> DaemonInfo:
         remedy = "end it with `kvledger store stop`" if values["master_pid"] else "restart that `kvledger store`"
         cause = f"kvledger 0.8.0 or earlier has started this store (process {values['pid']})"
         raise OutdatedStoreError("local store", None, f"{cause}; {remedy}, which keeps its files on the disk")
-    return DaemonInfo(**_known_fields(DaemonInfo, values))
-
-
-def _known_fields(kind: type[Request] | type[DaemonInfo], values: dict[str, Any]) -> dict[str, Any]:
-    """Another release may say more."""
-    return {field.name: values[field.name] for field in dataclasses.fields(kind) if field.name in values}
+    return msgspec.convert(values, DaemonInfo)
 
 
 # -- a guest's calls -------------------------------------------------------

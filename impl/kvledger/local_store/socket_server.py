@@ -14,6 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
+import msgspec
+
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
@@ -167,7 +169,7 @@ class SocketServer:
         except (ConfigError, StoreError) as error:
             logger.warning("refused: %s", error)
             return refusal(error)
-        except (ValueError, TypeError, AttributeError) as error:
+        except (ValueError, TypeError, msgspec.ValidationError) as error:
             self._faults.raised("request", error)
             return refusal(StoreError("local store", None, f"its daemon does not understand the request ({error})"))
         return b"" if self._told_to_end else to_line(self._info())  # the end of the connection tells of the end

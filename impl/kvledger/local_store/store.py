@@ -7,6 +7,8 @@ from concurrent.futures import wait
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
+
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -113,7 +115,7 @@ class Store:
                 segment_bytes,
                 f"the store has {self.owners.segment_bytes} bytes, and a smaller one begins empty; say that it may",
             )
-        check_segment(segment_bytes, has=_resident_bytes(), beside_engine=more > 0)
+        check_segment(segment_bytes, has=psutil.Process().memory_info().rss, beside_engine=more > 0)
         if 0 < more < SMALLEST_SEGMENT:
             least = self.owners.segment_bytes + SMALLEST_SEGMENT
             raise ConfigError(
@@ -177,7 +179,7 @@ class Store:
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
             folders=sorted(self._folders),
-            resident_bytes=_resident_bytes(),
+            resident_bytes=psutil.Process().memory_info().rss,
         )
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size
@@ -198,8 +200,3 @@ class Store:
         else:
             self.memory.end_connections()
             self.owners.close()
-
-
-def _resident_bytes() -> int:
-    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    return pages * os.sysconf("SC_PAGE_SIZE")

@@ -16,8 +16,9 @@ import re
 import socket
 import struct
 import sys
-from pathlib import Path
 from socket import AF_INET, AF_INET6, AddressFamily
+
+import psutil
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.runtime.clock import await_bytes, running_time
@@ -35,8 +36,6 @@ _LOOPBACK = {AF_INET: "127.0.0.1", AF_INET6: "::1"}
 _ANYWHERE = {AF_INET: "192.0.2.1", AF_INET6: "2001:db8::1"}
 """Reserved for documentation: they stand for "over the default route"."""
 _ANY_PORT = 9
-_TCP_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
-_LISTENS = "0A"
 _LONGEST_PROBE_S = 86_400.0  # a socket takes no timeout above 24 days
 # A request for a function that no master has: magic, version, serialisation, type, sequence, function, two lengths.
 # A master answers "not registered"; whatever else is listening stays silent or answers in another language.
@@ -141,15 +140,11 @@ def _is_own(address: str, family: AddressFamily) -> bool:
 
 def _listens_beyond_loopback(port: int) -> bool:
     """Whether a process of this host accepts connections from other hosts at the port. Asks the kernel, and sends nothing."""
-    for table in _TCP_TABLES:
-        for line in table.read_text(encoding="ascii").splitlines()[1:] if table.exists() else []:
-            _, local, _, state, *_ = line.split()
-            words, _, number = local.partition(":")
-            if state == _LISTENS and int(number, 16) == port:
-                packed = b"".join(int(word, 16).to_bytes(4, sys.byteorder) for word in re.findall(".{8}", words))
-                if not ipaddress.ip_address(packed).is_loopback:
-                    return True
-    return False
+    try:
+        listening = [one.laddr for one in psutil.net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    except OSError:  # a sandbox may hide the kernel's tables
+        return False
+    return any(number == port and not ipaddress.ip_address(host).is_loopback for host, number in listening)
 
 
 def _found(master: str) -> str:

@@ -64,7 +64,7 @@ def host(monkeypatch):
     """This process is on that host, with no variables set, and has not loaded Mooncake."""
     real = {name: getattr(socket, name) for name in ("gaierror", "SOCK_DGRAM", "SOCK_STREAM")}
     monkeypatch.setattr(addresses, "socket", SimpleNamespace(socket=way, getaddrinfo=getaddrinfo, **real))
-    monkeypatch.setattr(addresses, "_TCP_TABLES", ())
+    monkeypatch.setattr(addresses.psutil, "net_connections", lambda _: [])
     for variable in ("MC_USE_IPV6", "VLLM_HOST_IP"):
         monkeypatch.setenv(variable, "")  # so that it is taken away again afterwards
         monkeypatch.delenv(variable)
