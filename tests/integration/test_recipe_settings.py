@@ -4,7 +4,6 @@ import importlib
 
 import pytest
 
-from kvledger.cli.doctor import settings_in
 from kvledger.errors import ConfigError
 from kvledger.local_store.master import end_master, start_master
 from kvledger.local_store.ports import free_ports
@@ -12,7 +11,7 @@ from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
 from kvledger.settings.storage import Storage
-from kvledger.settings.transfer_config import check_transfer_config
+from kvledger.settings.transfer_config import check_transfer_config, settings_in
 from kvledger_conformance.engine import compat
 from tests.simulated.published.recipes import STORE_RECIPES
 from tests.support.stores import put_bytes

@@ -5,12 +5,12 @@ import contextlib
 import pytest
 
 from harness.cluster import running_cluster, running_master
-from kvledger.cli.doctor import settings_in
 from kvledger.cli.verify.stopping import NotChecked
 from kvledger.cli.verify.store import config_for_check, opened
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.plugin import NAME
+from kvledger.settings.transfer_config import settings_in
 from tests.support.stores import Objects, put_bytes
 
 MIB = 1 << 20

@@ -10,10 +10,10 @@ import typer
 from rich.console import Console
 from typer.core import TyperCommand
 
-from kvledger.cli.doctor import read_config, settings_in
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
+from kvledger.settings.transfer_config import read_config, settings_in
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -15,7 +15,6 @@ import functools
 import importlib
 import importlib.metadata
 import importlib.util
-import json
 import logging
 import os
 import re
@@ -29,7 +28,7 @@ from typing import Any, ParamSpec
 from kvledger import __version__
 from kvledger.cli import disk_check, master_flags, stored
 from kvledger.cli.stored_files import shared_folder
-from kvledger.errors import ConfigError, KvledgerError, SetupError
+from kvledger.errors import KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, SEALED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
@@ -47,15 +46,22 @@ from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, la
 from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
-from kvledger.settings.config import EXTRA_CONFIG, Settings
-from kvledger.settings.consistency import check_storage_node
-from kvledger.settings.loading import load_settings
+from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
 from kvledger.settings.secret_text import without_secrets
 from kvledger.settings.storage import Storage
-from kvledger.settings.transfer_config import READ_BY_VLLM, check_transfer_config, children_of, expandable_variable
+from kvledger.settings.transfer_config import (
+    READ_BY_VLLM,
+    check_transfer_config,
+    children_of,
+    expandable_variable,
+    ours,
+    read_config,
+    settings_in,
+    storage_node_settings,
+)
 from kvledger.tiers.disk import place
 
 SERVER = "vllm.entrypoints.cli.serve"
@@ -260,51 +266,6 @@ def _one_line(error: BaseException) -> str:
 
 
 # -- the configuration, as vLLM reads it -----------------------------------------
-
-
-def read_config(text: str) -> dict[str, Any]:
-    """What `vllm serve` gets after --kv-transfer-config.
-
-    Raises:
-        SetupError: it is no JSON object.
-    """
-    try:
-        config = json.loads(text)
-    except ValueError as error:
-        remedy = f"this is not valid JSON ({error}); put it in single quotes in a shell"
-        raise SetupError("--kv-transfer-config", without_secrets(text), remedy) from error
-    if not isinstance(config, dict):
-        raise SetupError("--kv-transfer-config", without_secrets(text), "this must be a JSON object")
-    return config
-
-
-def ours(config: dict[str, Any]) -> dict[str, Any]:
-    """The part of kvledger: under MultiConnector one of its children."""
-    return next((child for child in children_of(config) if child.get("kv_connector") == NAME), config)
-
-
-def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
-    """The settings of an engine with this configuration.
-
-    Raises:
-        ConfigError: one of them cannot be used.
-    """
-    extra = ours(config).get(EXTRA_CONFIG) or {}
-    if not isinstance(extra, dict):
-        remedy = 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
-        raise ConfigError(EXTRA_CONFIG, without_secrets(str(extra)), remedy)
-    return load_settings(extra, environ)
-
-
-def storage_node_settings(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
-    """The settings of `kvledger store`, which contributes memory in any `mode`.
-
-    Raises:
-        ConfigError: one of them cannot be used.
-    """
-    settings = settings_in(config, environ)
-    check_storage_node(settings)
-    return settings
 
 
 @_check

@@ -26,10 +26,7 @@ from kvledger.cli.doctor import (
     arguments_fit,
     memory_fits,
     model_is_known,
-    ours,
-    read_config,
     round_trip,
-    settings_in,
     with_vllm,
     without_vllm,
     without_warnings,
@@ -40,6 +37,7 @@ from kvledger.mooncake.host.memory import memory_available
 from kvledger.plugin import NAME
 from kvledger.settings.place import check_hosts, decided, settings_here
 from kvledger.settings.secret_text import without_secrets
+from kvledger.settings.transfer_config import ours, read_config, settings_in
 from kvledger.vllm_glue.front_end import before_the_server, filter_config_files
 
 OPTION = "--kv-transfer-config"

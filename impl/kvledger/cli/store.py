@@ -15,7 +15,6 @@ import typer
 
 from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told
-from kvledger.cli.doctor import read_config, storage_node_settings
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import daemon, disk, owners
@@ -36,6 +35,7 @@ from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
+from kvledger.settings.transfer_config import read_config, storage_node_settings
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.kinds import disk_tier
 

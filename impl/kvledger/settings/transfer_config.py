@@ -1,15 +1,19 @@
-"""The one check of kvledger's place in `--kv-transfer-config`. `serve`, `doctor` and the connector all call it.
+"""Finds kvledger and its settings in `--kv-transfer-config`, and checks its place there, for the commands and the connector.
 
 This module needs neither vLLM nor a store.
 """
 
+import json
 import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvledger.errors import SetupError
+from kvledger.errors import ConfigError, SetupError
 from kvledger.settings import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
+from kvledger.settings.consistency import check_storage_node
+from kvledger.settings.loading import load_settings
+from kvledger.settings.secret_text import without_secrets
 
 _MOONCAKE_CONNECTOR_BUG = (
     "vLLM 0.32 ends the server after the first transfer of a MooncakeConnector under MultiConnector (vLLM's issue 43828); "
@@ -34,6 +38,51 @@ def children_of(config: Mapping[str, Any]) -> list[dict[str, Any]]:
     extra = config.get(EXTRA_CONFIG)
     children = extra.get("connectors") if isinstance(extra, dict) else None
     return [child for child in children if isinstance(child, dict)] if isinstance(children, list) else []
+
+
+def read_config(text: str) -> dict[str, Any]:
+    """What `vllm serve` gets after --kv-transfer-config.
+
+    Raises:
+        SetupError: it is no JSON object.
+    """
+    try:
+        config = json.loads(text)
+    except ValueError as error:
+        remedy = f"this is not valid JSON ({error}); put it in single quotes in a shell"
+        raise SetupError("--kv-transfer-config", without_secrets(text), remedy) from error
+    if not isinstance(config, dict):
+        raise SetupError("--kv-transfer-config", without_secrets(text), "this must be a JSON object")
+    return config
+
+
+def ours(config: dict[str, Any]) -> dict[str, Any]:
+    """The part of kvledger: under MultiConnector one of its children."""
+    return next((child for child in children_of(config) if child.get("kv_connector") == NAME), config)
+
+
+def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
+    """The settings of an engine with this configuration.
+
+    Raises:
+        ConfigError: one of them cannot be used.
+    """
+    extra = ours(config).get(EXTRA_CONFIG) or {}
+    if not isinstance(extra, dict):
+        remedy = 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
+        raise ConfigError(EXTRA_CONFIG, without_secrets(str(extra)), remedy)
+    return load_settings(extra, environ)
+
+
+def storage_node_settings(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
+    """The settings of `kvledger store`, which contributes memory in any `mode`.
+
+    Raises:
+        ConfigError: one of them cannot be used.
+    """
+    settings = settings_in(config, environ)
+    check_storage_node(settings)
+    return settings
 
 
 def check_transfer_config(config: Mapping[str, Any], vllm_version: str, *, loads: bool) -> list[str]:

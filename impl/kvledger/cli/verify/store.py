@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from kvledger.cli import stored
-from kvledger.cli.doctor import ours, round_trip, settings_in
+from kvledger.cli.doctor import round_trip
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
@@ -29,6 +29,7 @@ from kvledger.observe.store_watch import space_of
 from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
 from kvledger.settings.secret_file import read_secrets
 from kvledger.settings.storage import Storage
+from kvledger.settings.transfer_config import ours, settings_in
 from kvledger.tiers.kinds import disk_tier
 
 SELF_TEST_BYTES = 64 << 20

@@ -11,13 +11,13 @@ from typer.testing import CliRunner
 
 from kvledger.cli import serve
 from kvledger.cli.app import app
-from kvledger.cli.doctor import settings_in
 from kvledger.cli.verify.ranks import Extension
 from kvledger.cli.verify.server import adjust
 from kvledger.cli.verify.stopping import NotChecked
 from kvledger.cli.verify.store import config_for_check, own_folder
 from kvledger.plugin import NAME
 from kvledger.settings.place import decided, settings_here
+from kvledger.settings.transfer_config import settings_in
 
 PRODUCTION = {
     "MOONCAKE_MASTER": "alpha:50051",
