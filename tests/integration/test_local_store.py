@@ -26,15 +26,14 @@ from kvledger.local_store.attachment import (
     LocalStore,
     ensure_local_store,
     find_local_store,
-    list_keys,
     renew_linger,
     resize_local_store,
     running_local_store,
     show_local_store,
-    used_bytes,
 )
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.host.addresses import check_master
+from kvledger.mooncake.master_http import list_keys, used_bytes
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.runtime.syscalls import pidfd_open
 from kvledger.settings.config import Settings
