@@ -1,16 +1,18 @@
-"""What the commands that read traces share: their files, their progress, and their plot."""
+"""What the commands that read traces share: their files, their progress, and their output."""
 
 import contextlib
+import dataclasses
 import gc
 import importlib.util
-from collections.abc import Iterator, Sequence
+import json
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from kvledger.analysis.sizing.trace import Progress
-from kvledger.cli.common import error_console, fail
+from kvledger.cli.common import console, error_console, fail
 from kvledger.runtime.clock import real_time
 
 if TYPE_CHECKING:
@@ -53,6 +55,16 @@ def long_work() -> Iterator[Progress]:
         yield say
     finally:
         gc.enable()
+
+
+def print_report(report: Any, show: Callable[[Any], None], *, as_json: bool) -> None:
+    """`report` is a dataclass with `warnings`."""
+    for warning in report.warnings:
+        error_console.print(f"warning: {warning}")
+    if as_json:
+        console.print(json.dumps(dataclasses.asdict(report)))
+    else:
+        show(report)
 
 
 def check_plot(path: Path) -> None:

@@ -1,4 +1,8 @@
-"""Times for people."""
+"""Counts and times for people."""
+
+
+def count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"
 
 
 def duration(seconds: float) -> str:

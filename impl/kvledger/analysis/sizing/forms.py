@@ -72,7 +72,7 @@ class TraceFile:
         has_hit = isinstance(fields.get("prefill"), dict) and "hit" in fields["prefill"]
         if has_hit or _RECORDING_ENGINE.fullmatch(str(fields.get("engine"))):
             self.is_record = True
-            return self._in_ms((text.parse(self._block_tokens) for text in source), TimeUnit.MS, has_dates=True)
+            return self._in_ms((text.parse(Line, self._block_tokens) for text in source), TimeUnit.MS, has_dates=True)
         if "chunk_hashes" in fields:
             return self._in_ms(self._lookups(source), TimeUnit.S, has_dates=True)
         if "parent_chat_id" in fields:
@@ -84,9 +84,7 @@ class TraceFile:
     def _chats(self, source: Iterator[Text]) -> Iterator[Line]:
         first_turns: dict[str, str] = {}
         for text in source:
-            chat = text.decode(_Chat)
-            chat.block_tokens = self._block_tokens or chat.block_tokens
-            text.keep_full_blocks(chat)
+            chat = text.parse(_Chat, self._block_tokens)
             own = str(chat.chat_id)
             parent = str(chat.parent_chat_id)
             first_turns[own] = own if parent == "-1" else first_turns.get(parent, parent)

@@ -40,6 +40,7 @@ _ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
 _decoder_of = functools.cache(msgspec.json.Decoder)
 
 Form = TypeVar("Form", bound=msgspec.Struct)
+LineForm = TypeVar("LineForm", bound=Line)
 
 
 class TraceError(KvledgerError, ValueError):
@@ -58,9 +59,9 @@ class Text(NamedTuple):
     number: int
     text: str
 
-    def parse(self, block_tokens: int | None = None) -> Line:
+    def parse(self, form: type[LineForm], block_tokens: int | None = None) -> LineForm:
         """`hash_ids` gets only the full blocks. `block_tokens` replaces the line's own value. Raises TraceError."""
-        line = self.decode(Line)
+        line = self.decode(form)
         line.block_tokens = block_tokens or line.block_tokens
         self.keep_full_blocks(line)
         return line

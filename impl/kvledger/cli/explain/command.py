@@ -1,18 +1,16 @@
 """The arguments of `kvledger explain`."""
 
-import dataclasses
-import json
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kvledger.analysis.sizing.trace import read_trace
-from kvledger.cli.common import AsJson, console, error_console, told
+from kvledger.cli.common import AsJson, told
 from kvledger.cli.explain.report import make_report
 from kvledger.cli.explain.show import show
 from kvledger.cli.explain.simulated import simulate
-from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
+from kvledger.cli.traces import Plot, check_plot, long_work, print_report, trace_paths, write_plot
 
 
 def explain(
@@ -41,12 +39,7 @@ def explain(
         if not tallies.whole.requests:
             tallies = simulate(trace, progress)
     report = make_report(tallies)
-    for warning in report.warnings:
-        error_console.print(f"warning: {warning}")
-    if as_json:
-        console.print(json.dumps(dataclasses.asdict(report)))
-    else:
-        show(report)
+    print_report(report, show, as_json=as_json)
     if plot is not None:
         from kvledger.cli.explain.plot import draw
 

@@ -15,8 +15,8 @@ INCIDENTS = {"loss": ("The store lost its contents between", "and"), "outage": (
 
 
 def show(report: Report) -> None:
-    requests = _count(report.requests, "request")
-    console.print(f"{requests} in {units.duration(report.seconds)}, on {_count(report.engines, 'engine')}.")
+    requests = units.count(report.requests, "request")
+    console.print(f"{requests} in {units.duration(report.seconds)}, on {units.count(report.engines, 'engine')}.")
     subject = "The simulation" if report.simulated else "vLLM"
     console.print(
         f"{subject} computed {report.computed_tokens:,} of {report.prompt_tokens:,} prompt tokens, "
@@ -27,7 +27,7 @@ def show(report: Report) -> None:
         console.print()
         wide_console.print(_tenants(report))
         if further := len(report.tenants[MOST_TENANTS:]):
-            console.print(f"--json lists {_count(further, 'more tenant')}.")
+            console.print(f"--json lists {units.count(further, 'more tenant')}.")
     _show_notes(report)
     _show_groups(report)
     console.print()
@@ -64,7 +64,7 @@ def _show_groups(report: Report) -> None:
         console.print("\nFindings for each group of requests with a shared prefix:")
     for number, group in enumerate(report.groups, 1):
         if group.verdict is not None:
-            figures = f"{_count(group.requests, 'request')}, hit rate {_hit_rate(group)}"
+            figures = f"{units.count(group.requests, 'request')}, hit rate {_hit_rate(group)}"
             console.print(f"\nGroup {number}: {figures}, up to {avoidable_tokens(group):,} tokens to gain")
             console.print(f"  {group.verdict.text.replace('of the prefill', 'of its prefill', 1)}")
             _show_advice(group.verdict, "  ")
@@ -125,7 +125,3 @@ def name_of(tenant: Tenant) -> str:
 
 def _hit_rate(split: Split) -> str:
     return f"{(split.prompt_tokens - split.computed_tokens) / max(1, split.prompt_tokens):.1%}"
-
-
-def _count(number: int, noun: str) -> str:
-    return f"1 {noun}" if number == 1 else f"{number:,} {noun}s"

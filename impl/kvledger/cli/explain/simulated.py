@@ -2,7 +2,6 @@
 
 from kvledger.analysis.misses.causes import Cause
 from kvledger.analysis.misses.tally import Tallies
-from kvledger.analysis.sizing.routing import Routing
 from kvledger.analysis.sizing.trace import Progress, Trace
 from kvledger.cli.plan.scenario import Question, Scenario
 
@@ -17,17 +16,7 @@ NO_SIZES = (
 
 def simulate(trace: Trace, progress: Progress) -> Tallies:
     knows_model = bool(trace.facts) and all(facts.token_bytes or facts.state_bytes for facts in trace.facts.values())
-    question = Question(
-        model=None,
-        token_bytes=None if knows_model else 1,  # an endless store needs no sizes
-        state_bytes=None,
-        memory_bytes=None,
-        disk_bytes=None,
-        cache_bytes=None,
-        engines=None,
-        routing=Routing.RECORDED,
-        warm_up=0.0,
-    )
+    question = Question(token_bytes=None if knows_model else 1)  # an endless store needs no sizes
     scenario = Scenario(trace, question, progress)
     fleet = scenario.fleet(scenario.routing)
     tallies = Tallies(engines=set(scenario.traffic.engines), seconds=scenario.seconds, is_simulated=True)

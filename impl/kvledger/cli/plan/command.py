@@ -1,7 +1,5 @@
 """The arguments of `kvledger plan`."""
 
-import dataclasses
-import json
 import math
 import re
 from collections.abc import Iterator, Sequence
@@ -13,12 +11,11 @@ import typer
 from kvledger.analysis.sizing.models import model_sizes
 from kvledger.analysis.sizing.routing import Routing
 from kvledger.analysis.sizing.trace import read_trace
-from kvledger.cli.common import AsJson, console, error_console, fail, told
-from kvledger.cli.plan.plot import draw
+from kvledger.cli.common import AsJson, fail, told
 from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.scenario import Question, Scenario
 from kvledger.cli.plan.show import show
-from kvledger.cli.traces import Plot, check_plot, long_work, trace_paths, write_plot
+from kvledger.cli.traces import Plot, check_plot, long_work, print_report, trace_paths, write_plot
 from kvledger.scheduler.record.format import MOST_TOKENS, TimeUnit
 from kvledger.settings import config_values
 
@@ -140,13 +137,10 @@ def plan(
             report = make_report(Scenario(trace, question, progress), wanted, progress)
     report.warnings.extend(_unit_warning("--disk", [disk or ""]))
     report.warnings.extend(_unit_warning("--sizes", size_texts))
-    for warning in report.warnings:
-        error_console.print(f"warning: {warning}")
-    if as_json:
-        console.print(json.dumps(dataclasses.asdict(report)))
-    else:
-        show(report)
+    print_report(report, show, as_json=as_json)
     if plot is not None:
+        from kvledger.cli.plan.plot import draw
+
         write_plot(draw(report), plot)
 
 

@@ -2,15 +2,13 @@
 
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from kvledger.cli.plan.report import Report
 from kvledger.cli.plan.show import ROUTED
 from kvledger.mooncake.host.memory import readable
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 MEMORY = "#1f6f8b"
 DISK = "#5aa469"
@@ -19,10 +17,7 @@ LABELS_ACROSS = 11
 """So many of the widest labels fit side by side."""
 
 
-def draw(report: Report) -> "Figure":
-    """Needs matplotlib."""
-    from matplotlib.figure import Figure
-
+def draw(report: Report) -> Figure:
     has_rates = report.prompt_tokens_per_second is not None
     figure = Figure(figsize=(9, 6 if has_rates else 3.8), layout="constrained")
     panels = figure.subplots(2 if has_rates else 1, sharex=True, squeeze=False)[:, 0]
@@ -49,7 +44,7 @@ def _todays_points(report: Report) -> list[tuple[int, float]]:
     return points
 
 
-def _draw_hit_rates(report: Report, axes: "Axes") -> None:
+def _draw_hit_rates(report: Report, axes: Axes) -> None:
     sizes = [row.bytes for row in report.sizes]
     axes.axhline(100 * report.hit_rate_with_endless_store, linestyle="--", color="grey", label="unlimited cache")
     axes.plot(
@@ -77,7 +72,7 @@ def _draw_hit_rates(report: Report, axes: "Axes") -> None:
     axes.set(ylabel="hit rate, % of prompt tokens", ylim=(-3, 103))
 
 
-def _draw_reads(report: Report, axes: "Axes") -> None:
+def _draw_reads(report: Report, axes: Axes) -> None:
     rows = report.sizes
     lines = [
         ("memory, busiest minute", MEMORY, ".--", [row.memory_peak_read_bytes_per_second for row in rows]),
@@ -91,7 +86,7 @@ def _draw_reads(report: Report, axes: "Axes") -> None:
     axes.set(ylabel=f"reads{policy}, GB/s", ylim=(0, None))
 
 
-def _label_sizes(axes: "Axes", sizes: Sequence[int]) -> None:
+def _label_sizes(axes: Axes, sizes: Sequence[int]) -> None:
     """A size gets no label if it is too near to an earlier size of the list."""
     left, right = axes.get_xlim()
     room = math.log(right / left) / LABELS_ACROSS

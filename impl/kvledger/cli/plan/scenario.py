@@ -25,15 +25,15 @@ NOTABLE_EXCESS = 0.02
 class Question:
     """None leaves a value to the trace."""
 
-    model: ModelSizes | None
-    token_bytes: int | None
-    state_bytes: int | None
-    memory_bytes: int | None
-    disk_bytes: int | None
-    cache_bytes: int | None
-    engines: int | None
-    routing: Routing
-    warm_up: float
+    model: ModelSizes | None = None
+    token_bytes: int | None = None
+    state_bytes: int | None = None
+    memory_bytes: int | None = None
+    disk_bytes: int | None = None
+    cache_bytes: int | None = None
+    engines: int | None = None
+    routing: Routing = Routing.RECORDED
+    warm_up: float = 0.0
 
 
 class Scenario:

@@ -38,8 +38,7 @@ def show(report: Report) -> None:
 def _traffic(report: Report) -> Iterator[str]:
     engines = "1 engine" if report.engines == 1 else f"{report.engines:,} engines, routed {ROUTED[report.routing]}"
     duration = f" in {units.duration(report.seconds)}" if report.seconds else ""
-    requests = "1 request" if report.requests == 1 else f"{report.requests:,} requests"
-    yield f"{requests}{duration}, on {engines}."
+    yield f"{units.count(report.requests, 'request')}{duration}, on {engines}."
     if report.model is not None:
         yield f"The model is {report.model}."
     state = (

@@ -12,7 +12,7 @@ import pytest
 from harness.faults import Gate
 from kvledger.analysis.sizing.reading import texts
 from kvledger.scheduler.record import requests
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.record.format import Facts, Line
 from kvledger.scheduler.record.prefills import Prefills
 from kvledger.scheduler.record.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
@@ -52,7 +52,7 @@ class Recorder:
     def lines(self):
         self.end()
         paths = sorted(self.directory.glob("*"))
-        return [text.parse() for path in paths for text in texts(path, pytest.fail, lambda _: None)]
+        return [text.parse(Line) for path in paths for text in texts(path, pytest.fail, lambda _: None)]
 
 
 @pytest.fixture
