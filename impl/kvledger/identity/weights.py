@@ -35,7 +35,6 @@ TENSOR_SAMPLES = 64
 """Most samples of one tensor."""
 MAX_SAMPLES = 1 << 17
 """Most samples of a checkpoint, but 3 of each tensor always: a start must not wait for more than seconds."""
-_USUAL_CACHE = DigestCache()
 _THREADS = 16
 _PROGRESS_S = 10.0
 _PIECE = 1024**2
@@ -107,7 +106,7 @@ def _indexed(index: Path, files: list[Path]) -> list[Path]:
 # -- what they hold --------------------------------------------------------
 
 
-def weights_digest(files: Sequence[Path], *, full: bool = True, cache: DigestCache | None = _USUAL_CACHE) -> str:
+def weights_digest(files: Sequence[Path], *, full: bool = True, cache: DigestCache | None) -> str:
     """32 hex digits over all regions of `files`; no file's name, nor how tensors are spread over files, matters.
 
     Without `full`, a large checkpoint is only sampled. With a `cache`, the files are read once for each of their states.

@@ -1,5 +1,6 @@
 """Digests of weight files: what samples see, and when a whole reading is kept."""
 
+import functools
 import os
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,10 +11,12 @@ from safetensors.torch import save_file
 
 from kvledger.identity import digest_cache, weights
 from kvledger.identity.digest_cache import DigestCache
-from kvledger.identity.weights import served_files, weights_digest
+from kvledger.identity.weights import served_files
 from kvledger.secret import Secret
 from tests.support.secret_files import FIRST
 from tests.unit.identity.engines import counted_reads, poke, restart, save_tensors, tensors
+
+weights_digest = functools.partial(weights.weights_digest, cache=DigestCache())
 
 
 @pytest.fixture
