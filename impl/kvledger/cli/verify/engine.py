@@ -213,7 +213,7 @@ class Engine:
     def faults(self) -> dict[str, int]:
         """How often the engine has counted each kind of fault."""
         counts = self._sums(metrics.FAULTS.full_name, metrics.FAULTS.labels[-1])
-        return {kind: round(count) for kind, count in counts.items() if count}
+        return {kind: count for kind, count in counts.items() if count}
 
     # -- HTTP --------------------------------------------------------------
 
@@ -244,20 +244,15 @@ class Engine:
     def _growth(self, metric: str) -> Callable[[], Counter[str]]:
         """A function that tells by how much this counter has grown from now on, for each source."""
         before = self._sums(metric, "source")
+        return lambda: self._sums(metric, "source") - before
 
-        def grown() -> Counter[str]:
-            now = self._sums(metric, "source")
-            return Counter({source: round(total - before.get(source, 0.0)) for source, total in now.items()})
-
-        return grown
-
-    def _sums(self, metric: str, label: str) -> dict[str, float]:
-        """A metric by the values of one label, summed over all engines and ranks."""
+    def _sums(self, metric: str, label: str) -> Counter[str]:
+        """A metric of whole numbers by the values of one label, summed over all engines and ranks."""
         lines = [line for line in self._text("GET", "/metrics").splitlines() if line.startswith(metric + "{")]
-        sums: dict[str, float] = {}
+        sums: Counter[str] = Counter()
         for family in text_string_to_metric_families("\n".join(lines)):
             for sample in family.samples:
-                sums[sample.labels[label]] = sums.get(sample.labels[label], 0.0) + sample.value
+                sums[sample.labels[label]] += round(sample.value)
         return sums
 
     def _text(self, method: str, path: str) -> str:

@@ -4,10 +4,8 @@ vLLM's parser reads the user's arguments first, so each spelling and a `--config
 """
 
 import ctypes
-import dataclasses
 import functools
 import hmac
-import json
 import os
 import signal
 import sys
@@ -15,8 +13,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from kvledger.cli import serve
 from kvledger.keys import fingerprint
+from kvledger.local_store.own_files import write_whole
 from kvledger.settings.place import decide_in
 
 MODULE = "kvledger.cli.verify.server"
@@ -130,9 +131,7 @@ def _has_other_hosts(options: Any) -> bool:
 
 
 def _adjust_and_tell(port: int, role_file: Path, options: Any) -> None:
-    draft = role_file.with_suffix(".new")
-    draft.write_text(json.dumps(dataclasses.asdict(adjust(options, port))), encoding="utf-8")
-    draft.replace(role_file)
+    write_whole(role_file, msgspec.json.encode(adjust(options, port)))
 
 
 def _main(port: str, role_file: str, *arguments: str) -> None:
