@@ -196,3 +196,10 @@ def test_a_held_store_wakes_the_store_thread_only_with_its_confirmation():
         assert (ledger.apply_verdicts((), [1]), wake.call_count) == ([make_job(1)], 0)
         assert (ledger.apply_verdicts([2], ()), wake.call_count) == ([], 1)
     assert ledger.start(Kind.STORE) == make_job(2)
+
+
+def test_a_load_wakes_its_threads_at_once():
+    ledger = LockedRankLedger(make_rank())
+    with mock.patch.object(ledger._queued[Kind.LOAD], "notify_all") as wake:
+        ledger.accept(make_job(1, Kind.LOAD))
+    assert wake.call_count == 1
