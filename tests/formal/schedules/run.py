@@ -92,12 +92,12 @@ class Forward(Fence):
             raise FenceTimeoutError("the forward is late")
 
 
-def _threads_with(folder, settings, context, *arguments, **options):
+def _threads_with(folder, settings, budget, context, *arguments, **options):
     """The folder only serves loads. `tier_run.py` has the schedules with keepers and prefetches."""
     tier = for_rank(folder, context, settings)
     keeper = SimpleNamespace(prefetcher=Prefetcher(context, tier, None))
     with mock.patch("kvledger.worker.transfer.threads.staged.Keeper", return_value=keeper):
-        threads = StagedThreads(settings, replace(context, tiers=[tier]), *arguments, **options)
+        threads = StagedThreads(settings, budget, replace(context, tiers=[tier]), *arguments, **options)
     threads.keepers = threads.save.keepers = ()
     return threads
 
