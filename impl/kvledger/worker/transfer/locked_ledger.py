@@ -2,9 +2,24 @@
 
 import threading
 from collections.abc import Callable, Collection
+from typing import Concatenate, ParamSpec, TypeVar
 
-from kvledger.protocol import Copied, Job, Kind, Life, RankLedger, RankSnapshot, RankView, Report, Result
+from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.runtime.clock import running_time
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _locked(method: Callable[Concatenate[RankLedger, P], T]) -> Callable[Concatenate["LockedRankLedger", P], T]:
+    """A method that only adds the lock. It calls the ledger's method by name, so that an override counts."""
+
+    def call(self: "LockedRankLedger", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with self._changed:
+            result: T = getattr(self._ledger, method.__name__)(*args, **kwargs)
+            return result
+
+    return call
 
 
 class LockedRankLedger:
@@ -20,6 +35,20 @@ class LockedRankLedger:
         self._quarantined: set[int] = set()
         self._guarded: dict[int, int] = {}
         """For each thread in a guarded stage, its job."""
+
+    check_pinned = _locked(RankLedger.check_pinned)
+    abandon = _locked(RankLedger.abandon)
+    is_open = _locked(RankLedger.is_open)
+    drop = _locked(RankLedger.drop)
+    cancel = _locked(RankLedger.cancel)
+    give_up = _locked(RankLedger.give_up)
+    drop_queued = _locked(RankLedger.drop_queued)
+    take_reports = _locked(RankLedger.take_reports)
+    take_copied = _locked(RankLedger.take_copied)
+    is_idle = _locked(RankLedger.is_idle)
+    census = _locked(RankLedger.census)
+    view = _locked(RankLedger.view)
+    snapshot = _locked(RankLedger.snapshot)
 
     def accept(self, job: Job) -> None:
         with self._changed:
@@ -73,10 +102,6 @@ class LockedRankLedger:
                 self._guarded[thread] = job_id
             return goes_on
 
-    def check_pinned(self, job_id: int) -> None:
-        with self._changed:
-            self._ledger.check_pinned(job_id)
-
     def copied(self, job_id: int) -> bool:
         with self._changed:
             done = self._ledger.copied(job_id)
@@ -100,30 +125,6 @@ class LockedRankLedger:
         with self._changed:
             return set(self._quarantined)
 
-    def abandon(self, job_id: int) -> bool:
-        with self._changed:
-            return self._ledger.abandon(job_id)
-
-    def is_open(self, job_id: int) -> bool:
-        with self._changed:
-            return self._ledger.is_open(job_id)
-
-    def drop(self, job: Job) -> None:
-        with self._changed:
-            self._ledger.drop(job)
-
-    def cancel(self, job_id: int) -> bool:
-        with self._changed:
-            return self._ledger.cancel(job_id)
-
-    def give_up(self, job_id: int) -> bool:
-        with self._changed:
-            return self._ledger.give_up(job_id)
-
-    def drop_queued(self, kind: Kind) -> int:
-        with self._changed:
-            return self._ledger.drop_queued(kind)
-
     def expire(self) -> list[int]:
         """See `RankLedger.expire`. Answers only the jobs whose call never came back, not the quarantines that are over."""
         with self._changed:
@@ -144,18 +145,6 @@ class LockedRankLedger:
         with self._changed:
             self._changed.wait_for(lambda: is_due() or self._ledger.is_idle(), timeout_s)
 
-    def take_reports(self) -> list[Report]:
-        with self._changed:
-            return self._ledger.take_reports()
-
-    def take_copied(self) -> list[Copied]:
-        with self._changed:
-            return self._ledger.take_copied()
-
-    def is_idle(self) -> bool:
-        with self._changed:
-            return self._ledger.is_idle()
-
     def wait_idle(self, timeout_s: float) -> bool:
         """Wait until no job is open, at most `timeout_s`."""
         deadline = self._clock() + timeout_s
@@ -166,15 +155,3 @@ class LockedRankLedger:
                     return False
                 self._changed.wait(timeout=left)
             return True
-
-    def census(self) -> list[tuple[Kind, Life, int]]:
-        with self._changed:
-            return self._ledger.census()
-
-    def view(self) -> RankView:
-        with self._changed:
-            return self._ledger.view()
-
-    def snapshot(self) -> RankSnapshot:
-        with self._changed:
-            return self._ledger.snapshot()
