@@ -20,7 +20,7 @@ from bench.simulated.engine import SimulatedEngine, Times
 from bench.simulated.store import SimulatedStore, simulated_store
 from harness.progress import Progress, child_main
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
-from kvledger.tiers.disk.limit import OWN_BYTES, PAGE
+from kvledger.tiers.disk.usage import OWN_BYTES, PAGE
 
 MEMORY_BESIDE_FOLDER = 256 << 20
 TIMES = Times(step_s=0.0, token_s=0.002 / BLOCK)

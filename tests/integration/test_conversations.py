@@ -15,8 +15,8 @@ from kvledger.observe import metrics
 from kvledger.scheduler.conversations import removals
 from kvledger.scheduler.retention import renewer
 from kvledger.tiers.disk.candidates import Candidate
-from kvledger.tiers.disk.limit import OWN_BYTES, cost
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 from kvledger_conformance.engine.compat import STATE
 from tests.support import clients
 from tests.support.limits import HANG_S

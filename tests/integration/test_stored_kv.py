@@ -10,8 +10,8 @@ from vllm.v1.request import Request
 
 from kvledger.keys import parse_key
 from kvledger.mooncake.master_http import list_keys
-from kvledger.tiers.disk.limit import OWN_BYTES, cost
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 from kvledger_conformance.engine.compat import STATE
 from tests.support import workers
 from tests.support.calls import with_calls

@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from kvledger.local_store import attachment
-from kvledger.tiers.disk.limit import OWN_BYTES, cost
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
 from tests.support.earlier import run_in_last_release

@@ -11,9 +11,9 @@ from kvledger.runtime.background import LateError, call_within
 from kvledger.runtime.clock import real_time
 from kvledger.tiers.disk.distance import round_trip_s
 from kvledger.tiers.disk.layout import SUBFOLDERS, TOP
-from kvledger.tiers.disk.limit import OWN_BYTES, PAGE
 from kvledger.tiers.disk.space import FULL, Space
 from kvledger.tiers.disk.tier import DiskTier, fill_file, read_file
+from kvledger.tiers.disk.usage import OWN_BYTES, PAGE
 
 TIMEOUT_S = 10.0
 MEASURED_BYTES = 8 << 20

@@ -59,6 +59,3 @@ class KnownHashes:
 
     def __contains__(self, h: object) -> bool:
         return h in self._young or h in self._old
-
-    def __len__(self) -> int:
-        return len(self._young | self._old)

@@ -61,7 +61,8 @@ class Faults:
 
     def dropped(self, why: str, jobs: int) -> None:
         """Count jobs that were reported without having run."""
-        self.record(f"dropped: {why}", "jobs reported without having run", count=jobs, level=logging.INFO)
+        if jobs:
+            self.record(f"dropped: {why}", "jobs reported without having run", count=jobs, level=logging.INFO)
 
     def raised(self, operation: str, error: BaseException) -> None:
         """Count a call that raised."""

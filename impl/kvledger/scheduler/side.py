@@ -273,8 +273,8 @@ class SchedulerSide:
         writes.clear_failed_load_flag(request)
         return True
 
-    def admitted(self, request: "Request", num_external_tokens: int) -> AcceptedLoad | None:
-        """`AdmitCompute` or `AdmitLoad`: vLLM has allocated the request's blocks. Returns the load, if there is one.
+    def admitted(self, request: "Request", num_external_tokens: int) -> None:
+        """`AdmitCompute` or `AdmitLoad`: vLLM has allocated the request's blocks.
 
         `num_external_tokens` shall be loaded. That may be any number up to the answer of `match`.
         """
@@ -296,7 +296,6 @@ class SchedulerSide:
             self._accepted.append(load)
             self.observer.accept_load(request.request_id, load.tokens, load.on_disk)
         self._upkeep.admitted(state, load)
-        return load
 
     def _may_resume_wrongly(self, admission: Admission | None) -> bool:
         """Whether a streaming-input session may go on with KV that does not fit its tokens (contract G37).

@@ -299,7 +299,7 @@ class RankSide:
         """`RankDrop` of jobs that are not queued."""
         for job in jobs:
             self._ledger.drop(job)
-        self._dropped(why, len(jobs))
+        self._faults.dropped(why, len(jobs))
 
     def _obstacle(self, kind: Kind) -> str:
         """Why no job of this kind can be run now; empty if it can."""
@@ -311,11 +311,7 @@ class RankSide:
         """Drop the queued jobs if their thread is down. A thread may die just before a job is queued, and then never reports it."""
         obstacle = self._obstacle(kind)
         if obstacle:
-            self._dropped(obstacle, self._ledger.drop_queued(kind))
-
-    def _dropped(self, why: str, jobs: int) -> None:
-        if jobs:
-            self._faults.dropped(why, jobs)
+            self._faults.dropped(obstacle, self._ledger.drop_queued(kind))
 
     def _late_load(self) -> None:
         self._faults.record("late load", f"no progress for {self._settings.load_timeout_s:g} s (load_timeout_s)")
@@ -498,7 +494,7 @@ class RankSide:
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._drop(self._ledger.apply_verdicts(confirmed=(), refused=self._unreported), "shutdown")
         for kind in Kind:
-            self._dropped("shutdown", self._ledger.drop_queued(kind))
+            self._faults.dropped("shutdown", self._ledger.drop_queued(kind))
         self._threads.ask_to_stop()
         for thread in self._threads.every():
             if not thread.join(max(0.1, deadline - real_time())):

@@ -13,7 +13,7 @@ def test_remembers_at_least_half_of_its_capacity_and_no_more_than_all_of_it():
     known = make_known(capacity=10)
     for n in range(1, 100):
         known.add([bytes([n])])
-        assert len(known) <= 10
+        assert len(set(known)) <= 10
         assert all(bytes([m]) in known for m in range(max(1, n - 4), n + 1))
 
 
@@ -24,7 +24,7 @@ def test_forgets_the_older_half_first():
 
     assert b"a" not in known
     assert set(known) == {b"b", b"c", b"d"}
-    assert len(known) == 3
+    assert len(set(known)) == 3
 
 
 def test_one_place_is_one_hash():
@@ -53,7 +53,7 @@ def test_clear_forgets_everything():
     known.clear()
 
     assert b"a" not in known
-    assert len(known) == 0
+    assert len(set(known)) == 0
 
 
 def test_only_a_renewed_hash_outlives_two_agings():

@@ -25,10 +25,8 @@ from kvledger.tiers.disk.distance import Call, Distance
 from kvledger.tiers.disk.layout import SUBFOLDERS
 from kvledger.tiers.disk.locks import locked
 from kvledger.tiers.disk.space import Space
-from kvledger.tiers.disk.usage import OWN_BYTES, PAGE, Files, Usage, cost
+from kvledger.tiers.disk.usage import OWN_BYTES, Files, Usage, cost
 from kvledger.tiers.interface import Figures
-
-__all__ = ["OWN_BYTES", "PAGE", "Limit", "cost"]
 
 SAMPLE_FILES = 1024
 """One look covers subfolders until they have so many files. A smaller tier is seen whole, so its order is exact."""

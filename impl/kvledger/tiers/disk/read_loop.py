@@ -10,7 +10,7 @@ import os
 from collections.abc import Sequence
 
 from kvledger.runtime.compiled import Compiled
-from kvledger.tiers.disk.limit import PAGE
+from kvledger.tiers.disk.usage import PAGE
 
 _FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_DIRECT | os.O_CLOEXEC
 # `worker/memory/copy_loop.py` explains how to read this language.

@@ -6,7 +6,6 @@ Files of other named tenants need no care, because no key of this tenant leads t
 import errno
 import os
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 
 from kvledger.keys import DEFAULT_TENANT, is_tenantless
 from kvledger.tiers.disk import earlier, layout
@@ -27,10 +26,8 @@ class TenantDiskTier(DiskTier):
     file.
     """
 
-    def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:
-        super().__init__(root, size, default_size=default_size)
-        self._last_read: tuple[object, earlier.Digests | None] = (None, None)
-        """A version of the list's file, and its content."""
+    _last_read: tuple[object, earlier.Digests | None] = (None, None)
+    """A version of the list's file, and its content."""
 
     def _earlier_files(self) -> earlier.Digests | None:
         try:

@@ -24,10 +24,11 @@ from kvledger.tiers.disk.access import Access
 from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.tiers.disk.distance import Call, Distance, Helpers
 from kvledger.tiers.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
-from kvledger.tiers.disk.limit import PAGE, Limit
+from kvledger.tiers.disk.limit import Limit
 from kvledger.tiers.disk.locks import locked
 from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.space import FULL
+from kvledger.tiers.disk.usage import PAGE
 from kvledger.tiers.interface import Answer, Entry, Figures, Rows, Stored, Tier
 
 CLEAR_WAIT_S = 30.0

@@ -1,6 +1,7 @@
 """Finds this rank's heads in the objects of another tensor parallel size, and says where each range of their bytes goes."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from kvledger.keys import Piece
 from kvledger.mooncake.ssd_parts import Part
@@ -43,11 +44,7 @@ def ranges_into_block(objects: RankObjects, job: Job, group: ObjectGroup, positi
     layout = group.layout
     if not isinstance(layout, HeadsByLayer):
         raise TypeError(f"job {job.job_id} names shards, and {layout.describe()} has no known place for heads")
-    block_id = job.block_ids[position]
-
-    def place(piece: Piece, width: int) -> Sequence[tuple[int, int, int]]:
-        return layout.ranges(block_id, piece, width)
-
+    place = partial(layout.ranges, job.block_ids[position])
     return _ranges(objects, group, objects.sources(job, position), place, address)
 
 

@@ -7,8 +7,8 @@ import time
 import pytest
 
 from kvledger.tiers.disk import candidates, place
-from kvledger.tiers.disk.limit import OWN_BYTES, cost
 from kvledger.tiers.disk.tier import DiskTier, Stored
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 
 PROMPT = 40
 

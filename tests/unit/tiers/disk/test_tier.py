@@ -24,9 +24,9 @@ from kvledger.errors import ConfigError
 from kvledger.runtime.background import call_in_thread
 from kvledger.tiers.disk import place
 from kvledger.tiers.disk import tier as module
-from kvledger.tiers.disk.limit import OWN_BYTES, cost
 from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 from kvledger.tiers.kinds import disk_tier
 from tests.support.limits import HANG_S
 from tests.support.storage import storage_of

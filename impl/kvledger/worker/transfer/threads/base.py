@@ -210,8 +210,8 @@ class TransferThreads(RankThreads, abc.ABC):
             then = f"it died too often: from now on this rank only computes and will {kind.value} nothing; restart vLLM"
         cause = f"{type(error).__name__}: {error!s:.300}"
         self._context.faults.record(f"{thread.name} lane {ends}", f"{cause}; {then}", level=logging.ERROR, error=error)
-        if not others and (dropped := self._context.ledger.drop_queued(kind)):
-            self._context.faults.dropped(f"{thread.name} lane is down", dropped)
+        if not others:
+            self._context.faults.dropped(f"{thread.name} lane is down", self._context.ledger.drop_queued(kind))
 
 
 def running_jobs(thread: WorkerThread[Any]) -> set[int]:
