@@ -29,7 +29,7 @@ UNCHECKED, RETIRED, CHECKED, COMPRESSED, SEALED = 0, 1, 2, 3, 4
 """The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
 `compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
-`secret_file` writes format 4, which has an object of format 2 or 3 inside (`worker/memory/sealing.py`).
+`secret_file` writes format 4, which has an object of format 2 or 3 inside (`worker/memory/encryption.py`).
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 

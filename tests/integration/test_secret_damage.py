@@ -13,7 +13,7 @@ from harness.cluster import running_cluster
 from kvledger.keys import mark
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger.worker.memory.sealing import SEAL_BYTES, seal, unseal
+from kvledger.worker.memory.encryption import SEAL_BYTES, seal, unseal
 from tests.support import fleets
 from tests.support.fleets import ALL_HIT, BLOCKS, HIT, NO_HIT, PROMPTS, faults_of, fleet, serve_all
 from tests.support.secret_files import FIRST, SECOND

@@ -25,7 +25,7 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
-from kvledger.worker.memory.sealing import SEAL_BYTES
+from kvledger.worker.memory.encryption import SEAL_BYTES
 from kvledger.worker.transfer.codec import open_object
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape

@@ -55,7 +55,7 @@ from tests.support.watched import for_rank
 IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct send_queue
 save.staged threads.base threads.direct threads.readers threads.staged store.batches store.locations store.shared tier_reads"""
 ELSEWHERE = """runtime.background local_store.memory_server local_store.shared_memory worker.memory.one_pass
-worker.memory.sealing worker.memory.staging worker.side runtime.silence watched_tier"""
+worker.memory.encryption worker.memory.staging worker.side runtime.silence watched_tier"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
 MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""

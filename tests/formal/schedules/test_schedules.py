@@ -9,9 +9,9 @@ import pytest
 
 from conformance.tla import tlc
 from scripts.selection import SEED_VARIABLE, seed
+from tests.formal.schedules.encrypted_run import SealedRun
 from tests.formal.schedules.recordings import refused
 from tests.formal.schedules.run import Run
-from tests.formal.schedules.sealed_run import SealedRun
 from tests.formal.twins.edits import put_in
 
 pytestmark = pytest.mark.starts_first

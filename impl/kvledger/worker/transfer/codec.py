@@ -13,7 +13,7 @@ import torch
 from kvledger.errors import ProtocolError
 from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row, pack, unpack
-from kvledger.worker.memory.sealing import seal, unseal
+from kvledger.worker.memory.encryption import seal, unseal
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.objects import ObjectGroup, RankObjects

@@ -11,11 +11,11 @@ from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_
 from kvledger.protocol import Job, Kind, Use
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
+from kvledger.worker.memory.encryption import SEAL_BYTES
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.memory.sealing import SEAL_BYTES
 from kvledger.worker.memory.staging import Slot
 
 

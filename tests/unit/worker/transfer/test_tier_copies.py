@@ -16,8 +16,8 @@ from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.codec import Sealers
 from kvledger.worker.transfer.keeper.copies import copy_down
 from tests.unit.worker.ranks import Rank
+from tests.unit.worker.transfer.test_encrypted_transfers import SealedRank, flipped
 from tests.unit.worker.transfer.test_load_paths import Loader
-from tests.unit.worker.transfer.test_sealed_transfers import SealedRank, flipped
 from tests.unit.worker.two_layers import OWN, stored
 
 

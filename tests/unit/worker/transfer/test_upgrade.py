@@ -15,8 +15,8 @@ from tests.support.limits import HANG_S
 from tests.support.old_store import JoinedStore
 from tests.support.watched import for_rank
 from tests.unit.worker.ranks import block_of
+from tests.unit.worker.transfer.test_encrypted_transfers import BLOCKS, SealedRank
 from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, stored
-from tests.unit.worker.transfer.test_sealed_transfers import BLOCKS, SealedRank
 
 FATES = st.tuples(
     st.sampled_from([True, True, True, False]),

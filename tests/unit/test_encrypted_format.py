@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from kvledger.keys import SEALED, KeySpace, mark
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
-from kvledger.worker.memory.sealing import seal, unseal
+from kvledger.worker.memory.encryption import seal, unseal
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/formats.md"
 INPUTS = ("secret", "cache_prefix", "namespace", "epoch", "shard", "group", "block_hash", "kv", "salt", "nonce")

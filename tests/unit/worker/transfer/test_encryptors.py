@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from kvledger.secret import Secret
-from kvledger.worker.memory.sealing import SEAL_BYTES
+from kvledger.worker.memory.encryption import SEAL_BYTES
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.codec import LEAST_BYTES, Sealers, open_object
 from tests.support.limits import HANG_S

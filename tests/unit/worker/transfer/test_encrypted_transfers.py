@@ -14,7 +14,7 @@ from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory import private_rows
-from kvledger.worker.memory.sealing import SEAL_BYTES, unseal
+from kvledger.worker.memory.encryption import SEAL_BYTES, unseal
 from kvledger.worker.transfer.codec import Sealers, decode
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad

@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvledger.secret import Secret
-from kvledger.worker.memory.sealing import QUICK_COPY_BYTES, seal, unseal
+from kvledger.worker.memory.encryption import QUICK_COPY_BYTES, seal, unseal
 from tests.support.limits import HANG_S
 from tests.support.secret_files import FIRST, SECOND
 
@@ -104,7 +104,7 @@ SEALS_AND_FORKS = """
 import os, random
 import numpy as np
 from kvledger.secret import Secret
-from kvledger.worker.memory.sealing import seal
+from kvledger.worker.memory.encryption import seal
 
 def print_some():
     target = np.zeros(49, np.uint8)

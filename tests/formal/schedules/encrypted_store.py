@@ -15,7 +15,7 @@ from kvledger.keys import OLD_SECRET, SEALED, Form
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.memory.sealing import NONCE_BYTES, SALT_BYTES, SEAL_BYTES, TAG_BYTES
+from kvledger.worker.memory.encryption import NONCE_BYTES, SALT_BYTES, SEAL_BYTES, TAG_BYTES
 from tests.formal.schedules.store import BLOCKS, SEALED_KEYS, Store, kv, sealed_key
 
 FORGERY_ODDS, OLD_SECRET_ODDS = 0.3, 0.3

@@ -9,12 +9,12 @@ import numpy as np
 
 from kvledger.keys import OLD_SECRET
 from kvledger.protocol import Kind
-from kvledger.worker.memory import private_rows, sealing
+from kvledger.worker.memory import encryption, private_rows
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.store.shared import SharedSource
+from tests.formal.schedules.encrypted_store import SealedStore
 from tests.formal.schedules.recorder import around
 from tests.formal.schedules.run import EARLIER_OWNER, LATER_OWNER, MODES, Run
-from tests.formal.schedules.sealed_store import SealedStore
 from tests.formal.schedules.store import BLOCKS, KV_BYTES, ROW_BYTES, SEALED_KEYS, block_of, kv
 
 
@@ -31,7 +31,7 @@ def _plain_pieces() -> frozenset[bytes]:
 
 class SealedRun(Run):
     modes = tuple(mode for mode in MODES if mode != "direct")
-    row_bytes, batch_rows = ROW_BYTES + sealing.SEAL_BYTES, 3
+    row_bytes, batch_rows = ROW_BYTES + encryption.SEAL_BYTES, 3
     ends_at_a_finding = False
     """So a forgery that `unseal` has let pass also shows what it does to the load's report."""
     _last_exposed = _last_blocks = b""
@@ -48,7 +48,7 @@ class SealedRun(Run):
         return tuple(self.store.forms[block] for block in blocks) if kind is Kind.LOAD else ()
 
     def _build(self, exits):
-        sealing._library()  # its first call runs more lines, which would change the first schedule of a process
+        encryption._library()  # its first call runs more lines, which would change the first schedule of a process
         super()._build(exits)
         self.turns.meddle, self.turns.watch = self.store.churn, self._watch
 
@@ -60,7 +60,7 @@ class SealedRun(Run):
 
     def _unseal(self, secret, key, sealed, plain):
         """The trailer inside would hide some mistakes of the seal, so the seal is also checked alone."""
-        block, size = block_of(key), sealing.unseal(secret, key, sealed, plain)
+        block, size = block_of(key), encryption.unseal(secret, key, sealed, plain)
         if size and plain[:size].tobytes() != self.store.content(block):
             self.wrong(f"unseal accepts bytes that nobody has sealed for block {block}")
         self.seen[f"{'opened' if size else 'refused'} from {self._source(sealed.ctypes.data)}"] += 1
