@@ -25,7 +25,7 @@ from kvledger.secret import Secret
 
 T = TypeVar("T")
 
-UNCHECKED, RETIRED, CHECKED, COMPRESSED, SEALED = 0, 1, 2, 3, 4
+UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED = 0, 1, 2, 3, 4
 """The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
 `compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
@@ -33,7 +33,7 @@ UNCHECKED, RETIRED, CHECKED, COMPRESSED, SEALED = 0, 1, 2, 3, 4
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 
-OLD_SECRET = -SEALED
+OLD_SECRET = -ENCRYPTED
 """Only in a `Form`: format 4, under the secret that is being replaced."""
 
 TENANTLESS = 100
@@ -47,7 +47,7 @@ READS = {
     RETIRED: (RETIRED,),
     CHECKED: (CHECKED, RETIRED),
     COMPRESSED: (COMPRESSED, CHECKED, RETIRED),
-    SEALED: (SEALED, OLD_SECRET),
+    ENCRYPTED: (ENCRYPTED, OLD_SECRET),
 }
 """For each format: the formats that an engine which writes this format can read. Its own format comes first."""
 
@@ -232,14 +232,14 @@ class KeySpace:
     """With format 4: the secret that writes, and perhaps an old secret that only reads."""
 
     def __post_init__(self) -> None:
-        if bool(self.secrets) != (self.format == SEALED):
+        if bool(self.secrets) != (self.format == ENCRYPTED):
             raise ValueError(f"format = {self.format} with {len(self.secrets)} secrets; only format 4 has secrets")
 
     def secret_of(self, form: Form) -> Secret | None:
-        """The secret of the objects in this form. An engine with a secret has no unsealed form."""
+        """The secret of the objects in this form. An engine with a secret has no unencrypted form."""
         if not self.secrets:
             return None
-        return self.secrets[READS[SEALED].index(form.object_format)]
+        return self.secrets[READS[ENCRYPTED].index(form.object_format)]
 
     @property
     def agreement(self) -> str:
@@ -276,8 +276,8 @@ class KeySpace:
         return {form: held for form, held in own.items() if form.format != RETIRED or form == self.form} | tenantless
 
     def _own_forms(self, shards: int) -> dict[Form, range]:
-        if self.secrets:  # a sealed object can only be read as a whole
-            return {Form(one): range(shards) for one in READS[SEALED][: len(self.secrets)]}
+        if self.secrets:  # an encrypted object can only be read as a whole
+            return {Form(one): range(shards) for one in READS[ENCRYPTED][: len(self.secrets)]}
         sizes = {0: range(shards)}
         if self.heads is not None:
             stages = shards // self.heads.shards

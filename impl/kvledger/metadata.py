@@ -28,7 +28,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
     """For each stored cache group, how many ranks count as copies."""
 
     def check_secrets(self, of_scheduler: str) -> None:
-        """Raise ConfigError if this rank would seal its objects with another secret than the scheduler's, or with none."""
+        """Raise ConfigError if this rank would encrypt its objects with another secret than the scheduler's, or with none."""
         own, theirs = (agreement.split(WITH_SECRET)[1:] for agreement in (self.namespace, of_scheduler))
         if own != theirs:
             remedy = (

@@ -56,7 +56,7 @@ def test_scenario_breaks_nothing(mode, depth, scenario):
 @pytest.mark.deep
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
 def test_scenario_breaks_nothing_with_a_secret(scenario, tmp_path):
-    """The suite cannot look into a sealed object, so it reads each object back through the connector."""
+    """The suite cannot look into an encrypted object, so it reads each object back through the connector."""
     secret_file = tmp_path / "secret"
     secret_file.touch(mode=0o600)
     secret_file.write_text(random.Random(0).randbytes(32).hex())

@@ -90,7 +90,7 @@ def test_keys_and_clear_need_no_secret_and_use_the_name_of_the_start_line(
     assert (list_keys(local.metrics_port), list(folder.entries())) == ([], [])
 
 
-def test_verify_removes_its_sealed_objects_and_no_others(local, tmp_path):
+def test_verify_removes_its_encrypted_objects_and_no_others(local, tmp_path):
     file = secret_file(tmp_path, 1)
     with live_engine(local, cache_prefix="production", secret_file=file) as engine:
         engine.serve("a", PROMPT)

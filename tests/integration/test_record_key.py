@@ -8,7 +8,7 @@ import pytest
 
 from harness.faults import FaultyStore
 from kvledger.cli import stored
-from kvledger.keys import SEALED, KeySpace
+from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.meter import Meter
 from kvledger.runtime.faults import Faults
@@ -106,7 +106,9 @@ def test_the_seed_enters_a_full_store_and_outlasts_its_evictions(start, client):
 
 def test_a_secret_gives_the_key_and_leaves_no_seed(start, client, store, tmp_path):
     hosts = {"a": b"1", "b": b"1", "c": b"2"}
-    a, b, c = (checked(start(host, client, format=SEALED, secrets=(Secret(one * 32),))) for host, one in hosts.items())
+    a, b, c = (
+        checked(start(host, client, format=ENCRYPTED, secrets=(Secret(one * 32),))) for host, one in hosts.items()
+    )
     assert a == b != c
     assert not list_keys(store.info.metrics_port)
     assert not list(tmp_path.rglob("record-seed"))

@@ -146,7 +146,7 @@ def test_states_tails_and_the_shards_of_another_engine_are_kept(engines, evict):
     assert (stored(hybrid), stored(reader), len(shards)) == (states, shards, 10)
 
 
-def test_sealed_objects_are_kept_and_a_change_of_the_secret_keeps_the_new_objects(engines, evict, tmp_path):
+def test_encrypted_objects_are_kept_and_a_change_of_the_secret_keeps_the_new_objects(engines, evict, tmp_path):
     before = engines(secret_file=write_secrets(tmp_path / "before", FIRST))
     during = engines(secret_file=write_secrets(tmp_path / "during", SECOND, FIRST))
     kept, usual = serve(before, PROMPT, "10m"), serve(before, [1, *PROMPT])

@@ -84,7 +84,7 @@ class TestSharing:
         serve_all(start(FIRST, ranks=2, heads=2, latent=latent))
         assert serve_all(start(FIRST, heads=2, latent=latent)) == (ALL_HIT if latent else NO_HIT)
 
-    def test_no_unsealed_format_is_read(self, start, folder):
+    def test_no_unencrypted_format_is_read(self, start, folder):
         disk = {"disk_dir": str(folder.root)}
         with writing_format_1():
             writers = [start(**disk)]
@@ -127,10 +127,10 @@ class TestSharing:
     @pytest.mark.parametrize(
         "shape", [{}, SHAPES["recurrent"], SHAPES["recurrent"] | {"cell_floats": 64, "compression": "zstd"}], ids=str
     )
-    def test_the_old_store_of_an_upgrade_gives_only_sealed_objects(self, start, store, other_store, shape):
-        unsealed, sealed = start(on=other_store, **shape), start(FIRST, on=other_store, **shape)
-        serve_all(unsealed)
-        serve_all(sealed, PROMPTS[:3])
+    def test_the_old_store_of_an_upgrade_gives_only_encrypted_objects(self, start, store, other_store, shape):
+        unencrypted, encrypted = start(on=other_store, **shape), start(FIRST, on=other_store, **shape)
+        serve_all(unencrypted)
+        serve_all(encrypted, PROMPTS[:3])
         both = f"{other_store.master_address} to {store.master_address}"
         upgrading = start(FIRST, master_server_address=both, lookup_timeout_s=20.0, **shape)
         assert serve_all(upgrading) == ALL_HIT[:3] + NO_HIT[3:]

@@ -13,7 +13,7 @@ from harness.cluster import running_cluster
 from kvledger.keys import mark
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger.worker.memory.encryption import SEAL_BYTES, seal, unseal
+from kvledger.worker.memory.encryption import ENCRYPTION_BYTES, decrypt, encrypt
 from tests.support import fleets
 from tests.support.fleets import ALL_HIT, BLOCKS, HIT, NO_HIT, PROMPTS, faults_of, fleet, serve_all
 from tests.support.secret_files import FIRST, SECOND
@@ -32,8 +32,8 @@ KINDS = (
     "other group",
     "other secret",
     "replayed from an earlier epoch",
-    "unsealed",
-    "unsealed before the right seal",
+    "unencrypted",
+    "unencrypted before the right tag",
 )
 
 
@@ -87,9 +87,9 @@ class Scene:
             fleets.write_object(self.engine, key, data)
 
     def content(self, key: str) -> bytes:
-        sealed = np.frombuffer(self.read(key), np.uint8)
-        plain = np.empty_like(sealed)
-        size = unseal(Secret(FIRST), key, sealed, plain)
+        encrypted = np.frombuffer(self.read(key), np.uint8)
+        plain = np.empty_like(encrypted)
+        size = decrypt(Secret(FIRST), key, encrypted, plain)
         assert size > 0, key
         return plain[:size].tobytes()
 
@@ -113,11 +113,11 @@ class Scene:
         wrong["cut"] = right[: -1 - amount % (len(right) - 1)]
         wrong["lengthened"] = right + bytes(1 + amount)
         wrong["replayed from an earlier epoch"] = self.first_epoch[self.key(place, epoch="")]
-        # These three have the right KV and the right checksum inside, so only the seal can refuse them.
+        # These three have the right KV and the right checksum inside, so only the encryption can refuse them.
         content = self.content(key)
-        wrong["other secret"] = sealed_with(SECOND, key, content)
-        wrong["unsealed"] = content
-        wrong["unsealed before the right seal"] = content + right[-SEAL_BYTES:]
+        wrong["other secret"] = encrypted_with(SECOND, key, content)
+        wrong["unencrypted"] = content
+        wrong["unencrypted before the right tag"] = content + right[-ENCRYPTION_BYTES:]
         return wrong[damage.kind]
 
 
@@ -127,9 +127,9 @@ def flipped(data: bytes, bit: int) -> bytes:
     return bytes(changed)
 
 
-def sealed_with(material: bytes, key: str, content: bytes) -> bytes:
-    target = np.empty(len(content) + SEAL_BYTES, np.uint8)
-    seal(Secret(material), key, np.frombuffer(content, np.uint8), target)
+def encrypted_with(material: bytes, key: str, content: bytes) -> bytes:
+    target = np.empty(len(content) + ENCRYPTION_BYTES, np.uint8)
+    encrypt(Secret(material), key, np.frombuffer(content, np.uint8), target)
     return target.tobytes()
 
 

@@ -26,9 +26,9 @@ PROMPT = list(range(100, 117))
 ENGINES: dict[str, dict[str, Any]] = {
     "plain": {},
     "compressed": {"compression": "zstd"},
-    "sealed": {"secret_file": True},
-    "sealed and compressed": {"secret_file": True, "compression": "zstd"},
-    "sealed, two ranks": {"secret_file": True, "ranks": 2, "heads": 4},
+    "encrypted": {"secret_file": True},
+    "encrypted and compressed": {"secret_file": True, "compression": "zstd"},
+    "encrypted, two ranks": {"secret_file": True, "ranks": 2, "heads": 4},
     "window and state": {"windows": (None, 6, STATE)},
 }
 ENGINES_OF_THE_RELEASE = """

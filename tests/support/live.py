@@ -25,8 +25,8 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
-from kvledger.worker.memory.encryption import SEAL_BYTES
-from kvledger.worker.transfer.codec import open_object
+from kvledger.worker.memory.encryption import ENCRYPTION_BYTES
+from kvledger.worker.transfer.codec import decrypt_object
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
@@ -167,7 +167,7 @@ class LiveEngine(Engine):
     def poisoned(self) -> list[str]:
         """Keys whose stored bytes are not what their block hash stands for."""
         reader = self.clients["rank0"]._inner  # faults are for the engine
-        most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2) + SEAL_BYTES // 8
+        most = max(1, self.shape.heads) * (len(oracle.LAYERS) * self.shape.block_size + 2) + ENCRYPTION_BYTES // 8
         buffer = torch.zeros(most, dtype=torch.int64)
         reader.register(buffer.data_ptr(), buffer.nbytes)
         wrong = []
@@ -198,9 +198,9 @@ class LiveEngine(Engine):
         reader = self.clients["rank0"]._inner
         if not self.secrets:
             return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
-        (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + SEAL_BYTES]])
+        (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + ENCRYPTION_BYTES]])
         row = buffer.numpy().view(np.uint8)
-        return arrived > 0 and open_object(self.secrets[0], key, row[:arrived].copy(), row[:size])
+        return arrived > 0 and decrypt_object(self.secrets[0], key, row[:arrived].copy(), row[:size])
 
     def _writer_of(self, key: Any) -> tuple[Shape, int]:
         """The shape of the engine that has stored an object, and the first rank that holds its bytes."""

@@ -16,7 +16,7 @@ import yaml
 from prometheus_client import REGISTRY
 from vllm.v1.metrics.loggers import PrometheusStatLogger
 
-from kvledger.keys import SEALED, KeySpace
+from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.observe.metrics import METRICS, PREFIX
 from kvledger.plugin import NAME, register
 from kvledger.secret import Secret
@@ -144,7 +144,7 @@ def test_a_few_losses_fire_no_alert_but_each_kind_of_other_keys_does(tmp_path):
 
 def test_a_change_of_the_secret_raises_an_alert_only_if_its_restarts_take_over_an_hour(tmp_path):
     def info(instance: str, *materials: bytes) -> str:
-        keys = KeySpace(namespace="a", format=SEALED, secrets=tuple(map(Secret, materials)))
+        keys = KeySpace(namespace="a", format=ENCRYPTED, secrets=tuple(map(Secret, materials)))
         secret, old_secret, *_ = [*(one.fingerprint for one in keys.secrets), ""]
         labels = f'key_prefix="{keys.prefix()}",secret="{secret}",old_secret="{old_secret}"'
         return f'info{{instance="{instance}",model_name="m",namespace="a",{labels}}}'

@@ -11,10 +11,10 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from xxhash import xxh3_64_intdigest
 
-from kvledger.keys import SEALED, KeySpace, mark
+from kvledger.keys import ENCRYPTED, KeySpace, mark
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
-from kvledger.worker.memory.encryption import seal, unseal
+from kvledger.worker.memory.encryption import decrypt, encrypt
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/formats.md"
 INPUTS = ("secret", "cache_prefix", "namespace", "epoch", "shard", "group", "block_hash", "kv", "salt", "nonce")
@@ -75,7 +75,7 @@ def key_space(vector, group):
         namespace=vector["namespace"],
         cache_prefix=vector["cache_prefix"],
         group=group,
-        format=SEALED,
+        format=ENCRYPTED,
         secrets=(secret_of(vector),),
     )
 
@@ -96,7 +96,7 @@ def test_kvledger_names_the_object_as_the_vector_does(vector, several_groups):
     assert secret_of(vector).fingerprint == vector["fingerprint"]
 
 
-def test_kvledger_seals_the_kv_into_the_object_of_the_vector(vector, monkeypatch):
+def test_kvledger_encrypts_the_kv_into_the_object_of_the_vector(vector, monkeypatch):
     keys = key_space(vector, int(vector["group"]))
     block_key = keys.object_key(shard=0, name=bytes.fromhex(vector["block_hash"]), epoch=vector["epoch"])
     content = row(vector["kv"] + "00" * 16)
@@ -105,11 +105,11 @@ def test_kvledger_seals_the_kv_into_the_object_of_the_vector(vector, monkeypatch
     target, random_bytes = np.zeros(1000, np.uint8), bytes.fromhex(vector["salt"] + vector["nonce"])
     with monkeypatch.context() as patch:
         patch.setattr(os, "urandom", lambda size: random_bytes[:size])
-        size = seal(secret_of(vector), vector["store_key"], content, target)
+        size = encrypt(secret_of(vector), vector["store_key"], content, target)
     assert target[:size].tobytes().hex() == vector["object"]
 
 
 def test_kvledger_opens_the_object_of_the_vector(vector):
     plain = np.zeros(1000, np.uint8)
-    size = unseal(secret_of(vector), vector["store_key"], row(vector["object"]), plain)
+    size = decrypt(secret_of(vector), vector["store_key"], row(vector["object"]), plain)
     assert plain[:size].tobytes().hex() == vector["content"]

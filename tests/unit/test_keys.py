@@ -8,8 +8,8 @@ import pytest
 
 from kvledger.keys import (
     COMPRESSED,
+    ENCRYPTED,
     OLD_SECRET,
-    SEALED,
     Form,
     Heads,
     KeySpace,
@@ -172,12 +172,12 @@ def test_blocks_are_sorted_by_their_form_and_keep_their_order():
     assert by_form("abc", [own, other, own]) == {Form(COMPRESSED): ["a", "c"], other: ["b"]}
 
 
-def sealed(*materials, **facts):
-    return KeySpace(**{"namespace": "llama"} | facts, format=SEALED, secrets=tuple(map(Secret, materials)))
+def encrypted(*materials, **facts):
+    return KeySpace(**{"namespace": "llama"} | facts, format=ENCRYPTED, secrets=tuple(map(Secret, materials)))
 
 
-def test_a_sealed_key_shows_only_its_shard_and_its_group():
-    keys, name = sealed(FIRST, cache_prefix="team@prod", group=2), bytes(range(32))
+def test_an_encrypted_key_shows_only_its_shard_and_its_group():
+    keys, name = encrypted(FIRST, cache_prefix="team@prod", group=2), bytes(range(32))
     key = keys.object_key(shard=3, name=name, epoch="run7")
     assert re.fullmatch(r"kvl4@[0-9a-f]{16}@[0-9a-f]{16}\.[0-9a-f]{16}@r3@g2@[0-9a-f]{64}", key)
     assert key.startswith(keys.prefix("run7"))
@@ -187,52 +187,62 @@ def test_a_sealed_key_shows_only_its_shard_and_its_group():
 def test_one_prompt_has_unrelated_hashes_under_each_secret_model_prefix_and_epoch():
     spaces = product([FIRST, SECOND], ["llama", "qwen"], ["", "team"], ["", "run7"], [b"\x07", b"\x08"])
     hashes = [
-        parse_key(sealed(material, namespace=model, cache_prefix=prefix).object_key(shard=0, name=name, epoch=epoch))
+        parse_key(encrypted(material, namespace=model, cache_prefix=prefix).object_key(shard=0, name=name, epoch=epoch))
         for material, model, prefix, epoch, name in spaces
     ]
     assert len({one.block_hash for one in hashes}) == 32
 
 
 def test_a_marked_name_keeps_its_group_under_a_secret():
-    marked = sealed(FIRST, group=None, copies=((1, 2),)).object_keys(
+    marked = encrypted(FIRST, group=None, copies=((1, 2),)).object_keys(
         shard=3, names=[b"hash" + mark(0), b"hash" + mark(1)]
     )
     assert marked == [
-        sealed(FIRST, group=0).object_key(shard=3, name=b"hash"),
-        sealed(FIRST, group=1).object_key(shard=2, name=b"hash"),
+        encrypted(FIRST, group=0).object_key(shard=3, name=b"hash"),
+        encrypted(FIRST, group=1).object_key(shard=2, name=b"hash"),
     ]
 
 
 def test_during_a_change_the_new_secret_writes_and_both_secrets_read():
-    during = sealed(SECOND, FIRST, cache_prefix="team")
+    during = encrypted(SECOND, FIRST, cache_prefix="team")
     read = [form.keys(during, [b"\x07"], shard=0, epoch="e")[0] for form in during.forms(1)]
-    alone = [sealed(one, cache_prefix="team").object_key(shard=0, name=b"\x07", epoch="e") for one in (SECOND, FIRST)]
+    alone = [
+        encrypted(one, cache_prefix="team").object_key(shard=0, name=b"\x07", epoch="e") for one in (SECOND, FIRST)
+    ]
     assert read == alone
     assert during.object_key(shard=0, name=b"\x07", epoch="e") == alone[0]
 
 
-def test_an_engine_with_a_secret_has_no_unsealed_form():
-    keys = sealed(FIRST, reads_old=True, heads=Heads(4, 2))
-    assert keys.forms(2) == {Form(SEALED): range(2)}
-    assert list(sealed(SECOND, FIRST).forms(1)) == [Form(SEALED), Form(OLD_SECRET)]
+def test_an_engine_with_a_secret_has_no_unencrypted_form():
+    keys = encrypted(FIRST, reads_old=True, heads=Heads(4, 2))
+    assert keys.forms(2) == {Form(ENCRYPTED): range(2)}
+    assert list(encrypted(SECOND, FIRST).forms(1)) == [Form(ENCRYPTED), Form(OLD_SECRET)]
     with pytest.raises(ValueError):  # noqa: PT011 - only a bug can ask for this
         Form(COMPRESSED).keys(keys, [b"\x07"], shard=0, epoch="")
 
 
-@pytest.mark.parametrize("facts", [{"format": SEALED}, {"secrets": (Secret(FIRST),)}], ids=["no secret", "no format 4"])
+@pytest.mark.parametrize(
+    "facts", [{"format": ENCRYPTED}, {"secrets": (Secret(FIRST),)}], ids=["no secret", "no format 4"]
+)
 def test_secrets_and_format_4_come_together(facts):
     with pytest.raises(ValueError, match="only format 4 has secrets"):
         KeySpace(namespace="n", **facts)
 
 
 def test_scheduler_and_rank_agree_only_with_the_same_secrets_in_the_same_order():
-    spaces = [sealed(FIRST), sealed(SECOND), sealed(FIRST, SECOND), sealed(SECOND, FIRST), KeySpace(namespace="llama")]
+    spaces = [
+        encrypted(FIRST),
+        encrypted(SECOND),
+        encrypted(FIRST, SECOND),
+        encrypted(SECOND, FIRST),
+        KeySpace(namespace="llama"),
+    ]
     assert len({keys.agreement for keys in spaces}) == len(spaces)
-    assert sealed(FIRST).agreement == spaces[0].agreement
+    assert encrypted(FIRST).agreement == spaces[0].agreement
 
 
 def test_the_agreement_names_the_fingerprint():
-    assert sealed(FIRST).agreement == f"llama with secret {Secret(FIRST).fingerprint}"
+    assert encrypted(FIRST).agreement == f"llama with secret {Secret(FIRST).fingerprint}"
 
 
 @pytest.mark.parametrize(("group", "shards"), [(1, [0, 0, 2, 2]), (2, [0, 1, 2, 3])])
@@ -296,12 +306,12 @@ def test_a_named_tenant_reads_tenantless_keys_of_each_tensor_parallel_size():
 
 
 def test_a_named_tenant_reads_tenantless_keys_under_both_secrets():
-    spaces = [sealed(material, tenant=tag) for tag in (TAG, "") for material in (SECOND, FIRST)]
+    spaces = [encrypted(material, tenant=tag) for tag in (TAG, "") for material in (SECOND, FIRST)]
     written = [space.object_key(shard=0, name=b"h") for space in spaces]
-    assert read_keys(sealed(SECOND, FIRST, tenant=TAG)) == written
+    assert read_keys(encrypted(SECOND, FIRST, tenant=TAG)) == written
 
 
-def test_a_sealed_key_shows_its_tenant_and_has_another_hash_for_each_tenant():
-    named, default = (sealed(FIRST, tenant=tag).object_key(shard=0, name=b"h") for tag in (TAG, ""))
+def test_an_encrypted_key_shows_its_tenant_and_has_another_hash_for_each_tenant():
+    named, default = (encrypted(FIRST, tenant=tag).object_key(shard=0, name=b"h") for tag in (TAG, ""))
     assert re.fullmatch(rf"kvl4@[0-9a-f]{{16}}{TAG}@r0@g0@[0-9a-f]{{64}}", named)
     assert parse_key(named).block_hash != parse_key(default).block_hash

@@ -30,7 +30,7 @@ from kvledger.cli import disk_check, master_flags, stored
 from kvledger.cli.stored_files import shared_folder
 from kvledger.errors import KvledgerError
 from kvledger.identity import hash_seed
-from kvledger.keys import CHECKED, SEALED, KeySpace
+from kvledger.keys import CHECKED, ENCRYPTED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.host.addresses import own_address
@@ -507,7 +507,10 @@ def _tested(storage: Storage, segment_bytes: int, *, needs_room: bool) -> bool:
     settings = storage.settings
     secrets = read_secrets(settings)  # with a secret, the store shall not learn the cache prefix
     keys = KeySpace(
-        namespace="doctor", cache_prefix=settings.cache_prefix, format=SEALED if secrets else CHECKED, secrets=secrets
+        namespace="doctor",
+        cache_prefix=settings.cache_prefix,
+        format=ENCRYPTED if secrets else CHECKED,
+        secrets=secrets,
     )
     with stored.connected(storage.client(), segment_bytes=segment_bytes) as client, held_back() as discard_warnings:
         has_room = self_test(client, keys)

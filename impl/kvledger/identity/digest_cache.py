@@ -44,7 +44,7 @@ class DigestCache:
     """A folder with one entry for each set of files.
 
     The folder may lie on a shared disk, where a forged entry would give an engine the keys of another model. So an
-    engine with a secret seals its entries.
+    engine with a secret signs its entries.
     """
 
     folder: str | None = None
@@ -96,22 +96,22 @@ class DigestCache:
         if entry is None:
             return None
         try:
-            digest, seal = entry.read_text(encoding="ascii").split()
+            digest, signature = entry.read_text(encoding="ascii").split()
         except (OSError, ValueError):
             return None
-        return digest if seal == self._seal(state, digest) else None
+        return digest if signature == self._signature(state, digest) else None
 
     def _write(self, entry: Path | None, state: str, digest: str) -> None:
         if entry is None:
             return
         try:
             temporary = entry.with_suffix(f".{uuid.uuid4().hex}")
-            temporary.write_text(f"{digest} {self._seal(state, digest)}\n", encoding="ascii")
+            temporary.write_text(f"{digest} {self._signature(state, digest)}\n", encoding="ascii")
             temporary.replace(entry)
         except OSError as error:
             _warn(error)
 
-    def _seal(self, state: str, digest: str) -> str:
+    def _signature(self, state: str, digest: str) -> str:
         """Ties the digest to the state of its files."""
         text = f"digest {digest} of {state}"
         return self.secret.hide_text(text) if self.secret else hashlib.sha256(text.encode()).hexdigest()

@@ -22,7 +22,7 @@ from kvledger.identity import hash_seed
 from kvledger.identity.choices import chosen_facts
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from kvledger.identity.model import model_facts
-from kvledger.keys import CHECKED, COMPRESSED, SEALED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
+from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.storage import Storage
@@ -258,7 +258,7 @@ def _format(storage: Storage) -> int:
     """The format that the engine writes."""
     settings = storage.settings
     if settings.secret_file is not None:
-        return SEALED
+        return ENCRYPTED
     if settings.integrity == "off":
         return UNCHECKED
     stays_staged = settings.transfer_mode != "direct" or storage.disk_dir  # also after an upgrade of the store

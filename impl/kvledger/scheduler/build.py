@@ -239,7 +239,7 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceReco
 
 def say_compression(settings: Settings, keys: KeySpace) -> None:
     """Log whether this engine compresses its objects, and what that means for sharing."""
-    if settings.compression == "off" or keys.secrets:  # sealed objects are shared with and without compression
+    if settings.compression == "off" or keys.secrets:  # encrypted objects are shared with and without compression
         return
     if keys.format != COMPRESSED:
         logger.warning(

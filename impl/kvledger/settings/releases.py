@@ -19,7 +19,7 @@ VLLM: tuple[Number, Number] = (0, 32), (0, 37)
 MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
 """The first release that works, and the first that was never tried."""
 CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
-"""The first release that can seal, and the first that lets other threads run meanwhile."""
+"""The first release that can encrypt, and the first that lets other threads run meanwhile."""
 _UNRELEASED = re.compile(r"^[\d.]+(a|b|rc|dev)|\.dev\d|\+g[0-9a-f]{7}")
 """A candidate, a nightly build or a commit. A nightly build has the last release's minor number, and the next one's code."""
 
@@ -80,9 +80,9 @@ def check_mooncake(version: str | None) -> str:
 
 
 def check_cryptography(version: str | None) -> str:
-    """Returns a warning if this release stops other threads while it seals. None stands for a missing package.
+    """Returns a warning if this release stops other threads while it encrypts. None stands for a missing package.
 
-    `pip install --no-deps` keeps whatever an image has. Raises ConfigError if that release cannot seal at all.
+    `pip install --no-deps` keeps whatever an image has. Raises ConfigError if that release cannot encrypt at all.
     """
     remedy = f"run pip install 'cryptography>={text(CRYPTOGRAPHY[1])}'"
     number = _number(version or "") or ()

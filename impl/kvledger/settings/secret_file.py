@@ -51,7 +51,7 @@ def read_materials(path: str) -> list[bytes]:
 
 
 def secret_warnings(path: str | None) -> list[str]:
-    """What is unsafe or slow about sealing with this file. Raises ConfigError if this environment cannot seal."""
+    """What is unsafe or slow about encryption with this file. Raises ConfigError if this environment cannot encrypt."""
     if path is None:
         return []
     try:

@@ -12,10 +12,10 @@ from kvledger.protocol import Kind
 from kvledger.worker.memory import encryption, private_rows
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.store.shared import SharedSource
-from tests.formal.schedules.encrypted_store import SealedStore
+from tests.formal.schedules.encrypted_store import EncryptedStore
 from tests.formal.schedules.recorder import around
 from tests.formal.schedules.run import EARLIER_OWNER, LATER_OWNER, MODES, Run
-from tests.formal.schedules.store import BLOCKS, KV_BYTES, ROW_BYTES, SEALED_KEYS, block_of, kv
+from tests.formal.schedules.store import BLOCKS, ENCRYPTED_KEYS, KV_BYTES, ROW_BYTES, block_of, kv
 
 
 def _pieces(data) -> list[bytes]:
@@ -29,17 +29,17 @@ def _plain_pieces() -> frozenset[bytes]:
     return frozenset(piece for data in blocks for piece in _pieces(data + data[::2]))
 
 
-class SealedRun(Run):
+class EncryptedRun(Run):
     modes = tuple(mode for mode in MODES if mode != "direct")
-    row_bytes, batch_rows = ROW_BYTES + encryption.SEAL_BYTES, 3
+    row_bytes, batch_rows = ROW_BYTES + encryption.ENCRYPTION_BYTES, 3
     ends_at_a_finding = False
-    """So a forgery that `unseal` has let pass also shows what it does to the load's report."""
+    """So a forgery that `decrypt` has let pass also shows what it does to the load's report."""
     _last_exposed = _last_blocks = b""
     _in_shared_memory = frozenset()
     """The addresses of the objects that the rank has found there."""
 
     def _keys_and_store(self):
-        return SEALED_KEYS, SealedStore(self, self.rng.choice([0.01, 0.01, 0.05, 0.2]))
+        return ENCRYPTED_KEYS, EncryptedStore(self, self.rng.choice([0.01, 0.01, 0.05, 0.2]))
 
     def _settings(self):
         return replace(super()._settings(), compression="zstd" if self.store.compresses else "off")
@@ -55,15 +55,15 @@ class SealedRun(Run):
     def _patches(self):
         yield from super()._patches()
         yield mock.patch.object(private_rows, "PRIVATE_BYTES", self.rng.randint(1, self.batch_rows) * self.row_bytes)
-        yield mock.patch.object(codec, "unseal", self._unseal)
+        yield mock.patch.object(codec, "decrypt", self._decrypt)
         yield around(SharedSource, "in_place", self._in_place)
 
-    def _unseal(self, secret, key, sealed, plain):
-        """The trailer inside would hide some mistakes of the seal, so the seal is also checked alone."""
-        block, size = block_of(key), encryption.unseal(secret, key, sealed, plain)
+    def _decrypt(self, secret, key, encrypted, plain):
+        """The trailer inside would hide some mistakes of the encryption, so the encryption is also checked alone."""
+        block, size = block_of(key), encryption.decrypt(secret, key, encrypted, plain)
         if size and plain[:size].tobytes() != self.store.content(block):
-            self.wrong(f"unseal accepts bytes that nobody has sealed for block {block}")
-        self.seen[f"{'opened' if size else 'refused'} from {self._source(sealed.ctypes.data)}"] += 1
+            self.wrong(f"decrypt accepts bytes that nobody has encrypted for block {block}")
+        self.seen[f"{'opened' if size else 'refused'} from {self._source(encrypted.ctypes.data)}"] += 1
         if size and self.store.forms[block].format == OLD_SECRET:
             self.seen["opened under the old secret"] += 1
         if size and block in self.store.compressed:
@@ -73,7 +73,7 @@ class SealedRun(Run):
 
     def _in_place(self, real, batch):
         found = real(batch)
-        self._in_shared_memory |= {sealed.ctypes.data for sealed in found.values()}
+        self._in_shared_memory |= {encrypted.ctypes.data for encrypted in found.values()}
         return found
 
     def _source(self, address):

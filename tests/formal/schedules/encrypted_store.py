@@ -1,6 +1,6 @@
 """The store of a seeded schedule with a secret. Besides the usual faults, it tries to get its own bytes into KV blocks.
 
-It knows the plain text of every object. So each forgery has a right trailer, and only the seal can stop it.
+It knows the plain text of every object. So each forgery has a right trailer, and only the encryption can stop it.
 """
 
 import ctypes
@@ -11,12 +11,12 @@ import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from kvledger.keys import OLD_SECRET, SEALED, Form
+from kvledger.keys import ENCRYPTED, OLD_SECRET, Form
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
 from kvledger.worker.memory.compression import pack
-from kvledger.worker.memory.encryption import NONCE_BYTES, SALT_BYTES, SEAL_BYTES, TAG_BYTES
-from tests.formal.schedules.store import BLOCKS, SEALED_KEYS, Store, kv, sealed_key
+from kvledger.worker.memory.encryption import ENCRYPTION_BYTES, NONCE_BYTES, SALT_BYTES, TAG_BYTES
+from tests.formal.schedules.store import BLOCKS, ENCRYPTED_KEYS, Store, encrypted_key, kv
 
 FORGERY_ODDS, OLD_SECRET_ODDS = 0.3, 0.3
 OWN_SECRET = Secret(b"the secret of whoever runs the store")
@@ -29,8 +29,8 @@ def forged_kv(block) -> bytes:
 
 @functools.cache
 def content(data, key, *, compressed) -> bytes:
-    """What a sealed object has inside: this KV with its trailer. Anybody can compute the trailer."""
-    checksum = make_checksum(SEALED_KEYS, 0, "on")
+    """What an encrypted object has inside: this KV with its trailer. Anybody can compute the trailer."""
+    checksum = make_checksum(ENCRYPTED_KEYS, 0, "on")
     row = np.frombuffer(data + bytes(checksum.trailer_bytes), np.uint8).copy()
     checksum.sign(row, key)
     return row[: pack(row) if compressed else len(row)].tobytes()
@@ -40,32 +40,32 @@ def _xor(first, second) -> bytes:
     return bytes(a ^ b for a, b in zip(first, second, strict=False))
 
 
-def _seal(secret, key, plain) -> bytes:
+def _encrypt(secret, key, plain) -> bytes:
     """The AES key comes from the code under test, because all engines of a fleet run the same wrong version."""
     seeded = random.Random(key)
     salt, nonce = seeded.randbytes(SALT_BYTES), seeded.randbytes(NONCE_BYTES)
-    sealed = AESGCM(secret.cipher_key(salt, key.encode())).encrypt(nonce, plain, None)
-    return sealed[:-TAG_BYTES] + salt + nonce + sealed[-TAG_BYTES:]
+    encrypted = AESGCM(secret.cipher_key(salt, key.encode())).encrypt(nonce, plain, None)
+    return encrypted[:-TAG_BYTES] + salt + nonce + encrypted[-TAG_BYTES:]
 
 
-def _parts(sealed) -> tuple[bytes, bytes, bytes, bytes]:
+def _parts(encrypted) -> tuple[bytes, bytes, bytes, bytes]:
     """The ciphertext, the salt, the nonce and the tag."""
-    end = sealed[-SEAL_BYTES:]
-    return sealed[:-SEAL_BYTES], end[:SALT_BYTES], end[SALT_BYTES:-TAG_BYTES], end[-TAG_BYTES:]
+    end = encrypted[-ENCRYPTION_BYTES:]
+    return encrypted[:-ENCRYPTION_BYTES], end[:SALT_BYTES], end[SALT_BYTES:-TAG_BYTES], end[-TAG_BYTES:]
 
 
-class SealedStore(Store):
-    """Other engines have sealed its objects, with or without compression, and some under the old secret."""
+class EncryptedStore(Store):
+    """Other engines have encrypted its objects, with or without compression, and some under the old secret."""
 
     def __init__(self, run, odds):
-        super().__init__(run, SEALED, odds)
+        super().__init__(run, ENCRYPTED, odds)
         blocks = range(1, BLOCKS + 1)
         self.compresses = self.rng.random() < 0.4
         """Whether the rank under test compresses."""
-        self.forms = {block: Form(OLD_SECRET if self.rng.random() < OLD_SECRET_ODDS else SEALED) for block in blocks}
+        self.forms = {block: Form(OLD_SECRET if self.rng.random() < OLD_SECRET_ODDS else ENCRYPTED) for block in blocks}
         self.compressed = {block for block in blocks if self.rng.random() < 0.4}
         self._rewrite_odds = self.rng.choice([0, 0.1, 0.5])
-        self._sealed: dict[int, bytes] = {}
+        self._encrypted: dict[int, bytes] = {}
         self._forgeries: dict[int, list[bytes]] = {}
         self._arrived: dict[int, int] = {}
         """For each row of the rank: the block that a get has brought last."""
@@ -73,17 +73,17 @@ class SealedStore(Store):
         """For each salt and each nonce that the rank has used: the object."""
 
     def _key(self, block):
-        return sealed_key(block, self.forms[block])
+        return encrypted_key(block, self.forms[block])
 
     def content(self, block, data=None) -> bytes:
         """What the block's object has inside, or would have with other KV."""
         return content(data or kv(block), self._key(block), compressed=block in self.compressed)
 
     def right(self, block):
-        if block not in self._sealed:
-            secret = SEALED_KEYS.secret_of(self.forms[block])
-            self._sealed[block] = _seal(secret, self._key(block), self.content(block))
-        return self._sealed[block]
+        if block not in self._encrypted:
+            secret = ENCRYPTED_KEYS.secret_of(self.forms[block])
+            self._encrypted[block] = _encrypt(secret, self._key(block), self.content(block))
+        return self._encrypted[block]
 
     # -- what the store does to objects --------------------------------------------
 
@@ -92,13 +92,13 @@ class SealedStore(Store):
             right, forged = self.right(block), self.content(block, forged_kv(block))
             key_stream = _xor(right, self.content(block))
             flipped = bytearray(right)
-            flipped[-self.rng.randint(1, SEAL_BYTES)] ^= 1  # in the salt, the nonce or the tag
-            changed = _xor(forged, key_stream) + right[-SEAL_BYTES:]  # decrypts to other KV with a right trailer
-            unsealed = content(forged_kv(block), self._key(block), compressed=False)
+            flipped[-self.rng.randint(1, ENCRYPTION_BYTES)] ^= 1  # in the salt, the nonce or the tag
+            changed = _xor(forged, key_stream) + right[-ENCRYPTION_BYTES:]  # decrypts to other KV with a right trailer
+            unencrypted = content(forged_kv(block), self._key(block), compressed=False)
             swapped = self.right(block % BLOCKS + 1)
-            of_another_secret = _seal(OWN_SECRET, self._key(block), forged)
+            of_another_secret = _encrypt(OWN_SECRET, self._key(block), forged)
             # The forgeries that could change an answer come more often.
-            self._forgeries[block] = [*[changed, unsealed] * 3, swapped, swapped, of_another_secret, bytes(flipped)]
+            self._forgeries[block] = [*[changed, unencrypted] * 3, swapped, swapped, of_another_secret, bytes(flipped)]
         return self._forgeries[block]
 
     def add(self, block):
@@ -135,14 +135,16 @@ class SealedStore(Store):
     # -- what the rank puts ----------------------------------------------------------
 
     def is_right_put(self, block, data):
-        """A save seals with the new secret."""
+        """A save encrypts with the new secret."""
         ciphertext, salt, nonce, tag = _parts(data)
         if any(self._used.setdefault(part, data) != data for part in (salt, nonce)):
             self.run.wrong("two objects have the same salt or nonce")
-        key = sealed_key(block, SEALED_KEYS.form)
+        key = encrypted_key(block, ENCRYPTED_KEYS.form)
         try:
-            plain = AESGCM(SEALED_KEYS.secrets[0].cipher_key(salt, key.encode())).decrypt(nonce, ciphertext + tag, None)
+            plain = AESGCM(ENCRYPTED_KEYS.secrets[0].cipher_key(salt, key.encode())).decrypt(
+                nonce, ciphertext + tag, None
+            )
         except InvalidTag:
             return False
-        self.run.seen["sealed and compressed" if self.compresses else "sealed"] += 1
+        self.run.seen["encrypted and compressed" if self.compresses else "encrypted"] += 1
         return plain == content(kv(block), key, compressed=self.compresses)

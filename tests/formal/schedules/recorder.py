@@ -3,7 +3,7 @@
 The recorder judges nothing: it names each step where the code takes it, and TLC decides whether the model allows the step.
 A slot of the model is one row of staging memory. The row counts as taken from its first use on.
 With a secret, the private row of a load is a slot too: opening an object is `ReadShared`, because others can change the source.
-The private row of a save and the staging row that gets its sealed object are one slot.
+The private row of a save and the staging row that gets its encrypted object are one slot.
 """
 
 import contextlib
@@ -60,8 +60,8 @@ class Recorder:
         """They stay allocated, so that no other rows get their addresses."""
         self._private_rows: dict[int, int] = {}
         """The number of each private row, by its address."""
-        self._sealed_into: dict[int, int] = {}
-        """For each block of a sealed save: the address of its staging row."""
+        self._encrypted_into: dict[int, int] = {}
+        """For each block of an encrypted save: the address of its staging row."""
         self._gathered: defaultdict[int, list[int]] = defaultdict(list)
         self._copying: set[int] = set()
         for owner, name, wrapper in (
@@ -76,7 +76,7 @@ class Recorder:
             (StagingArea, "give_back", functools.partial(self._let_go, "Release")),
             (StagingArea, "quarantine", functools.partial(self._let_go, "Quarantine")),
             (PrivateRows, "slot", self._private_slot),
-            (StagedSave, "_copy_and_seal", self._copy_and_seal),
+            (StagedSave, "_copy_and_encrypt", self._copy_and_encrypt),
             (Located, "read", self._read),
             (OnePass, "load", self._load),
             (OnePass, "load_rows", self._load_rows),
@@ -86,7 +86,9 @@ class Recorder:
             (CacheLayout, "clear", self._clear),
         ):
             exits.enter_context(around(owner, name, wrapper))
-        exits.enter_context(mock.patch.object(codec, "open_object", functools.partial(self._open, codec.open_object)))
+        exits.enter_context(
+            mock.patch.object(codec, "decrypt_object", functools.partial(self._open, codec.decrypt_object))
+        )
 
     @property
     def _thread(self):
@@ -210,14 +212,14 @@ class Recorder:
         self.read_into_row(address, block_of(key), self.run.store.right(block_of(key)))
         return size
 
-    def _open(self, real, secret, key, sealed, row):
-        opened, block = real(secret, key, sealed, row), block_of(key)
+    def _open(self, real, secret, key, encrypted, row):
+        opened, block = real(secret, key, encrypted, row), block_of(key)
         self._filled(row.ctypes.data, block, is_right=opened and row[:KV_BYTES].tobytes() == kv(block))
         return opened
 
-    def _copy_and_seal(self, real, batch, *arguments):
+    def _copy_and_encrypt(self, real, batch, *arguments):
         for row, position in enumerate(batch.positions):
-            self._sealed_into[batch.job.block_ids[position]] = batch.slot.pointer(row)[0]
+            self._encrypted_into[batch.job.block_ids[position]] = batch.slot.pointer(row)[0]
         real(batch, *arguments)
 
     def _load_rows(self, real, objects, slot, checksum, keys):
@@ -229,7 +231,7 @@ class Recorder:
     def _gather(self, address, real, blocks, *arguments):
         real(blocks, *arguments)
         for index, block in enumerate(blocks):
-            row = self._use(self._sealed_into.get(block, address + index * self.run.row_bytes), block)
+            row = self._use(self._encrypted_into.get(block, address + index * self.run.row_bytes), block)
             self._gathered[self._thread].append(row)
             self.emit("Gather", self._thread, row)
 

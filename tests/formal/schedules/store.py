@@ -12,7 +12,7 @@ import numpy as np
 import torch
 
 from harness.memory_store import read_memory, write_memory
-from kvledger.keys import COMPRESSED, SEALED, KeySpace
+from kvledger.keys import COMPRESSED, ENCRYPTED, KeySpace
 from kvledger.local_store import daemon_socket, memory_files
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import Owner
@@ -34,7 +34,7 @@ INFO = daemon_socket.DaemonInfo(
     pid=1, master_pid=1, master_address="", metrics_port=0, segment_bytes=1, log="", users=[], stays_s=0.0,
     shares_memory=True, endpoints=OWNERS[:1],
 )  # fmt: skip
-SEALED_KEYS = KeySpace(namespace="n", format=SEALED, secrets=(Secret(b"new" * 11), Secret(b"old" * 11)))
+ENCRYPTED_KEYS = KeySpace(namespace="n", format=ENCRYPTED, secrets=(Secret(b"new" * 11), Secret(b"old" * 11)))
 
 
 class Death(BaseException):
@@ -61,15 +61,17 @@ def right_object(block, number, *, direct) -> bytes:
 
 
 @functools.cache
-def sealed_key(block, form) -> str:
-    return form.keys(SEALED_KEYS, [bytes([block])], shard=0, epoch="")[0]
+def encrypted_key(block, form) -> str:
+    return form.keys(ENCRYPTED_KEYS, [bytes([block])], shard=0, epoch="")[0]
 
 
-HIDDEN_BLOCKS = {sealed_key(block, form): block for block in range(1, BLOCKS + 1) for form in SEALED_KEYS.forms(1)}
+HIDDEN_BLOCKS = {
+    encrypted_key(block, form): block for block in range(1, BLOCKS + 1) for form in ENCRYPTED_KEYS.forms(1)
+}
 
 
 def block_of(key) -> int:
-    return HIDDEN_BLOCKS[key] if key.startswith(f"kvl{SEALED}@") else int(key[-2:], 16)
+    return HIDDEN_BLOCKS[key] if key.startswith(f"kvl{ENCRYPTED}@") else int(key[-2:], 16)
 
 
 @dataclass(eq=False)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from kvledger.keys import COMPRESSED, SEALED, KeySpace
+from kvledger.keys import COMPRESSED, ENCRYPTED, KeySpace
 from kvledger.observe.metrics import SHARED_BYTES
 from kvledger.protocol import Result
 from kvledger.secret import Secret
@@ -40,9 +40,9 @@ def test_jobs_wait_for_the_forwards_before_them(rank):
     assert all(counted.get(SHARED_BYTES.series("0", operation)) for operation in ("put", "get")), counted
 
 
-@pytest.mark.parametrize("rank", [{"format": SEALED, "secrets": (Secret(FIRST),)}], ids=["sealed"], indirect=True)
+@pytest.mark.parametrize("rank", [{"format": ENCRYPTED, "secrets": (Secret(FIRST),)}], ids=["encrypted"], indirect=True)
 @pytest.mark.parametrize("scenario", [scenarios.jobs_between_forwards, scenarios.copies_beside_the_forward])
-def test_sealed_jobs_wait_for_earlier_forwards_and_run_beside_the_next(rank, simulated, scenario):
+def test_encrypted_jobs_wait_for_earlier_forwards_and_run_beside_the_next(rank, simulated, scenario):
     scenario(rank)
 
 

@@ -145,12 +145,12 @@ def test_a_damaged_cached_digest_is_made_anew(file: Path, cache: Path) -> None:
 
 
 def test_nobody_without_the_secret_can_forge_a_cached_digest(file, tmp_path):
-    sealed, open_to_all = DigestCache(str(tmp_path / "a"), Secret(FIRST)), DigestCache(str(tmp_path / "b"))
-    first = after_restart(file, sealed)
+    signed, open_to_all = DigestCache(str(tmp_path / "a"), Secret(FIRST)), DigestCache(str(tmp_path / "b"))
+    first = after_restart(file, signed)
     open_to_all.digest("full", [file], lambda: "forged")
     assert after_restart(file, open_to_all) == "forged"
     next((tmp_path / "b").glob("*.digest")).replace(next((tmp_path / "a").glob("*.digest")))
-    assert after_restart(file, sealed) == first
+    assert after_restart(file, signed) == first
 
 
 @pytest.mark.parametrize("home", ["a file", "none"])

@@ -1,12 +1,11 @@
 """Encrypts and authenticates objects with AES-256-GCM, so that the store can neither read nor forge KV.
 
-The code calls this *sealing*. The result is format 4, which wraps an object of format 2 or 3
-(`docs/internals/formats.md`).
+The result is format 4, which wraps an object of format 2 or 3 (`docs/internals/formats.md`).
 
-A sealed object is the ciphertext, a random salt, a random nonce and the tag. Each object has its own AES key, which depends on
+An encrypted object is the ciphertext, a random salt, a random nonce and the tag. Each object has its own AES key, which depends on
 the salt and on the object's whole key. The random bytes come from the kernel, so a fork or a restart repeats nothing.
 
-Others can read and write the memory of sealed bytes at any time. The cipher may look at a byte twice, so it never touches that
+Others can read and write the memory of encrypted bytes at any time. The cipher may look at a byte twice, so it never touches that
 memory. Each object goes through a buffer of this thread.
 
 The library `cryptography` is imported at its first use, because the pack of `scripts/gpu-check.sh` runs a rank without it.
@@ -26,8 +25,8 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 SALT_BYTES, NONCE_BYTES, TAG_BYTES = 20, 12, 16
-SEAL_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
-"""What sealing adds to an object."""
+ENCRYPTION_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
+"""What encryption adds to an object."""
 QUICK_COPY_BYTES = 512 << 10
 """A copy of at most this size keeps the interpreter lock, because it takes less time than getting that lock back."""
 
@@ -47,12 +46,12 @@ class _Buffer(threading.local):
 _buffer = _Buffer()
 
 
-def seal(secret: Secret, key: str, plain: Row, target: Row) -> int:
-    """Write the sealed object to the start of `target`. Returns its size. `plain` must be the rank's private memory."""
+def encrypt(secret: Secret, key: str, plain: Row, target: Row) -> int:
+    """Write the encrypted object to the start of `target`. Returns its size. `plain` must be the rank's private memory."""
     size = len(plain)
     salt_and_nonce = os.urandom(SALT_BYTES + NONCE_BYTES)
     salt, nonce = salt_and_nonce[:SALT_BYTES], salt_and_nonce[SALT_BYTES:]
-    copy = _buffer.of(size + SEAL_BYTES)
+    copy = _buffer.of(size + ENCRYPTION_BYTES)
     own = copy.data
     _cipher(secret, key, salt).encrypt_into(nonce, plain.data, None, own[: size + TAG_BYTES])
     tag = bytes(own[size : size + TAG_BYTES])  # the library puts the tag right behind the ciphertext
@@ -61,16 +60,17 @@ def seal(secret: Secret, key: str, plain: Row, target: Row) -> int:
     return len(own)
 
 
-def unseal(secret: Secret, key: str, sealed: Row, plain: Row) -> int:
-    """Open the object into the start of `plain`, which must be the rank's private memory.
+def decrypt(secret: Secret, key: str, encrypted: Row, plain: Row) -> int:
+    """Decrypt the object into the start of `plain`, which must be the rank's private memory.
 
-    Returns the size of the content. Returns 0 if this secret has not sealed these bytes for this key. Nobody may use `plain` then.
+    Returns the size of the content. Returns 0 if this secret has not encrypted these bytes for this key. Nobody may use
+    `plain` then.
     """
-    size = len(sealed) - SEAL_BYTES
+    size = len(encrypted) - ENCRYPTION_BYTES
     if not 0 < size <= len(plain):
         return 0
-    copy = _buffer.of(len(sealed))
-    _copy(sealed, copy)
+    copy = _buffer.of(len(encrypted))
+    _copy(encrypted, copy)
     own = copy.data
     end = bytes(own[size:])
     salt, nonce, tag = end[:SALT_BYTES], end[SALT_BYTES:-TAG_BYTES], end[-TAG_BYTES:]

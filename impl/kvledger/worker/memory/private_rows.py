@@ -1,4 +1,4 @@
-"""Rows for the plain bytes of sealed objects.
+"""Rows for the plain bytes of encrypted objects.
 
 Staging rows will not do for these bytes. Whoever reaches the rank's port can read and write all memory that is registered with
 Mooncake, and the local store maps the rows of saves. These rows are neither registered nor shared.

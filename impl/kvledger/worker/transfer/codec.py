@@ -1,6 +1,6 @@
-"""The way from KV to stored bytes and back: the trailer, compression and sealing.
+"""The way from KV to stored bytes and back: the trailer, compression and encryption.
 
-An unsealed object is packed and unpacked in its staging row. The plain bytes of a sealed object lie only in private rows.
+An unencrypted object is packed and unpacked in its staging row. The plain bytes of an encrypted object lie only in private rows.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -13,7 +13,7 @@ import torch
 from kvledger.errors import ProtocolError
 from kvledger.secret import Secret
 from kvledger.worker.memory.compression import Row, pack, unpack
-from kvledger.worker.memory.encryption import seal, unseal
+from kvledger.worker.memory.encryption import decrypt, encrypt
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
@@ -22,7 +22,7 @@ MOST_THREADS = 4
 LEAST_BYTES = 1 << 20
 """For one thread. Handing less work to another thread costs more than it saves."""
 
-ToSeal = tuple[str, Row, Row]
+ToEncrypt = tuple[str, Row, Row]
 """An object's key, its private row, and its staging row."""
 
 
@@ -42,12 +42,12 @@ def fill_rows(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str],
 
 
 def pack_row(group: ObjectGroup, slot: Slot, row: int) -> int:
-    """Compress an unsealed object where it lies, if its form says so. Returns its stored size."""
+    """Compress an unencrypted object where it lies, if its form says so. Returns its stored size."""
     return pack(slot.rows[row, : group.object_bytes].numpy()) if group.is_compressed else group.object_bytes
 
 
-class Sealers:
-    """Seals with several threads, because the cipher is slow and the blocks of the save stay pinned meanwhile.
+class Encryptors:
+    """Encrypts with several threads, because the cipher is slow and the blocks of the save stay pinned meanwhile.
 
     `threads` includes the caller's thread. The other threads start when they are first needed.
     """
@@ -55,27 +55,27 @@ class Sealers:
     def __init__(self, threads: int, *, compress: bool) -> None:
         self._threads = min(threads, MOST_THREADS)
         self._compress = compress
-        self._pool = ThreadPoolExecutor(max(1, self._threads - 1), "kvledger-seal")
+        self._pool = ThreadPoolExecutor(max(1, self._threads - 1), "kvledger-encrypt")
 
-    def seal(self, secret: Secret, objects: Sequence[ToSeal]) -> list[int]:
-        """Returns the size of each sealed object. No thread touches the rows afterwards, also if this raises."""
+    def encrypt(self, secret: Secret, objects: Sequence[ToEncrypt]) -> list[int]:
+        """Returns the size of each encrypted object. No thread touches the rows afterwards, also if this raises."""
         total_bytes = sum(len(plain) for _, plain, _ in objects)
         count = max(1, min(self._threads, len(objects), total_bytes // LEAST_BYTES))
         own, *others = (objects[len(objects) * n // count : len(objects) * (n + 1) // count] for n in range(count))
         parts = []
         try:
             for part in others:
-                parts.append(self._pool.submit(self._seal_each, secret, part))  # noqa: PERF401 - a submit may raise
-            sizes = self._seal_each(secret, own)
+                parts.append(self._pool.submit(self._encrypt_each, secret, part))  # noqa: PERF401 - a submit may raise
+            sizes = self._encrypt_each(secret, own)
         finally:
             wait(parts)  # these threads only compute, so they end by themselves
         return sizes + [size for part in parts for size in part.result()]
 
-    def _seal_each(self, secret: Secret, objects: Sequence[ToSeal]) -> list[int]:
+    def _encrypt_each(self, secret: Secret, objects: Sequence[ToEncrypt]) -> list[int]:
         sizes = []
         for key, plain, target in objects:
             size = pack(plain) if self._compress else len(plain)
-            sizes.append(seal(secret, key, plain[:size], target))
+            sizes.append(encrypt(secret, key, plain[:size], target))
         return sizes
 
     def close(self) -> None:
@@ -88,7 +88,7 @@ class Sealers:
 def decode(batch: Batch, arrived: Sizes) -> Sizes:
     """Returns the part of `arrived` whose rows now hold a whole object. Nobody has checked these objects yet."""
     if batch.group.secret is not None:
-        raise ProtocolError("a sealed object must be opened before it is used", action="DmaAnything")
+        raise ProtocolError("an encrypted object must be decrypted before it is used", action="DmaAnything")
     whole = batch.group.object_bytes
     if not batch.group.is_compressed:
         return {position: size for position, size in arrived.items() if size == whole}
@@ -98,21 +98,21 @@ def decode(batch: Batch, arrived: Sizes) -> Sizes:
     }
 
 
-def open_sealed(batch: Batch, secret: Secret, sealed: Mapping[int, Row], private: Slot) -> Iterator[Batch]:
+def decrypt_rows(batch: Batch, secret: Secret, encrypted: Mapping[int, Row], private: Slot) -> Iterator[Batch]:
     """Yields the authentic objects, a few at a time. Each batch overwrites the rows of the batch before it."""
     rows = private.rows[:, : batch.group.object_bytes].numpy()
     opened: list[int] = []
-    for number, (position, stored) in enumerate(sealed.items(), 1):
-        if open_object(secret, batch.run.keys[position], stored, rows[len(opened)]):
+    for number, (position, stored) in enumerate(encrypted.items(), 1):
+        if decrypt_object(secret, batch.run.keys[position], stored, rows[len(opened)]):
             opened.append(position)
-        if opened and (len(opened) == len(rows) or number == len(sealed)):
+        if opened and (len(opened) == len(rows) or number == len(encrypted)):
             yield Batch(batch.run, batch.group, opened, private.subslot(0, len(opened)))
             opened = []
 
 
-def open_object(secret: Secret, key: str, sealed: Row, row: Row) -> bool:
+def decrypt_object(secret: Secret, key: str, encrypted: Row, row: Row) -> bool:
     """`DmaAnything`: whether `row` now holds the whole object. Only authentic bytes reach the decompressor."""
-    size = unseal(secret, key, sealed, row)
+    size = decrypt(secret, key, encrypted, row)
     return size > 0 and unpack(row, size)
 
 
@@ -150,6 +150,6 @@ def _unpacked(group: ObjectGroup, key: str, stored: Row) -> Row | None:
         return stored
     whole = np.empty(group.object_bytes, np.uint8)
     if group.secret is not None:
-        return whole if open_object(group.secret, key, stored, whole) else None
+        return whole if decrypt_object(group.secret, key, stored, whole) else None
     whole[: len(stored)] = stored
     return whole if unpack(whole, len(stored)) else None

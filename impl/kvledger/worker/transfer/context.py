@@ -56,7 +56,7 @@ class RankContext:
     _private_rows: PrivateRows = field(default_factory=PrivateRows)
 
     def private_slot(self) -> Slot:
-        """This thread's rows for the plain bytes of sealed objects."""
+        """This thread's rows for the plain bytes of encrypted objects."""
         object_bytes = self.objects.largest.object_bytes + self.objects.checksum.trailer_bytes
         return self._private_rows.slot(object_bytes, pin_memory=self.objects.device.type == "cuda")
 

@@ -11,7 +11,7 @@ from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_
 from kvledger.protocol import Job, Kind, Use
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
-from kvledger.worker.memory.encryption import SEAL_BYTES
+from kvledger.worker.memory.encryption import ENCRYPTION_BYTES
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
@@ -44,7 +44,7 @@ class ObjectGroup:
     one_pass: OnePass | None = None
     """None: the objects are copied by PyTorch, and summed by the xxhash library."""
     secret: Secret | None = None
-    """None: the objects are not sealed."""
+    """None: the objects are not encrypted."""
 
     def __post_init__(self) -> None:
         if isinstance(self.checksum, Crc32c):
@@ -54,7 +54,7 @@ class ObjectGroup:
 
     @property
     def object_bytes(self) -> int:
-        """The size of one object, before it is compressed or sealed."""
+        """The size of one object, before it is compressed or encrypted."""
         return self.layout.object_bytes + self.checksum.trailer_bytes
 
     @property
@@ -65,7 +65,7 @@ class ObjectGroup:
     def stored_sizes(self) -> range:
         """The sizes that an object can have in the store."""
         if self.secret is not None:  # the content may be compressed
-            return range(1 + SEAL_BYTES, self.object_bytes + SEAL_BYTES + 1)
+            return range(1 + ENCRYPTION_BYTES, self.object_bytes + ENCRYPTION_BYTES + 1)
         return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
 
     @property
@@ -105,7 +105,7 @@ class RankObjects:
     @property
     def bytes_beside_kv(self) -> int:
         """The most that a stored object has beside its KV."""
-        return self.checksum.trailer_bytes + (SEAL_BYTES if self.key_space.secrets else 0)
+        return self.checksum.trailer_bytes + (ENCRYPTION_BYTES if self.key_space.secrets else 0)
 
     @property
     def heads(self) -> Heads:

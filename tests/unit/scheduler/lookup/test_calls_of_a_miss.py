@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from harness.memory_store import MemoryStore
-from kvledger.keys import SEALED, Heads, KeySpace, mark
+from kvledger.keys import ENCRYPTED, Heads, KeySpace, mark
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
@@ -21,7 +21,7 @@ SIZES = KeySpace(namespace="n", heads=Heads(4, SHARDS))
 SPACES = {
     "sizes": SIZES,
     "sizes, formats and groups": replace(SIZES, reads_old=True, group=None),
-    "secrets": KeySpace(namespace="n", format=SEALED, secrets=(Secret(b"n" * 32), Secret(b"o" * 32))),
+    "secrets": KeySpace(namespace="n", format=ENCRYPTED, secrets=(Secret(b"n" * 32), Secret(b"o" * 32))),
 }
 
 

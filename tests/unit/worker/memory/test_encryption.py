@@ -1,4 +1,4 @@
-"""A sealed object opens only unchanged, with its own secret and under its own key."""
+"""An encrypted object opens only unchanged, with its own secret and under its own key."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvledger.secret import Secret
-from kvledger.worker.memory.encryption import QUICK_COPY_BYTES, seal, unseal
+from kvledger.worker.memory.encryption import QUICK_COPY_BYTES, decrypt, encrypt
 from tests.support.limits import HANG_S
 from tests.support.secret_files import FIRST, SECOND
 
@@ -27,36 +27,36 @@ def content(size):
     return np.random.default_rng(size).integers(0, 256, size, dtype=np.uint8)
 
 
-def sealed(plain):
+def encrypted(plain):
     target = np.zeros(len(plain) + ADDED, np.uint8)
-    assert seal(SECRET, KEY, plain, target) == len(target)
+    assert encrypt(SECRET, KEY, plain, target) == len(target)
     return target
 
 
 def opens(stored, secret=SECRET, key=KEY):
-    return unseal(secret, key, stored, np.zeros(len(stored), np.uint8)) > 0
+    return decrypt(secret, key, stored, np.zeros(len(stored), np.uint8)) > 0
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_an_object_comes_back_and_the_bytes_behind_it_stay(size):
     plain = content(size)
     target, back = np.full(size + ADDED + 32, 7, np.uint8), np.full(size + 32, 7, np.uint8)
-    assert seal(SECRET, KEY, plain, target) == size + ADDED
-    assert unseal(SECRET, KEY, target[:-32], back[:size]) == size
+    assert encrypt(SECRET, KEY, plain, target) == size + ADDED
+    assert decrypt(SECRET, KEY, target[:-32], back[:size]) == size
     assert back[:size].tobytes() == plain.tobytes() == content(size).tobytes()
     assert set(target[-32:]) == set(back[-32:]) == {7}
 
 
 @pytest.mark.parametrize("size", SIZES)
 def test_an_object_is_one_message_of_aes_gcm(size):
-    stored = sealed(content(size)).tobytes()
+    stored = encrypted(content(size)).tobytes()
     salt, nonce, tag = stored[-48:-28], stored[-28:-16], stored[-16:]
     cipher = AESGCM(SECRET.cipher_key(salt, KEY.encode()))
     assert cipher.decrypt(nonce, stored[:size] + tag, None) == content(size).tobytes()
 
 
 def test_each_bit_of_ciphertext_salt_nonce_and_tag_counts():
-    stored = sealed(content(33))
+    stored = encrypted(content(33))
     for bit in range(8 * len(stored)):
         changed = stored.copy()
         changed[bit // 8] ^= 1 << bit % 8
@@ -66,13 +66,13 @@ def test_each_bit_of_ciphertext_salt_nonce_and_tag_counts():
 
 @pytest.mark.parametrize("at", [0, LARGE - 1, LARGE, 2 * LARGE - 1, 2 * LARGE])
 def test_each_part_of_a_large_object_counts(at):
-    stored = sealed(content(2 * LARGE + 1))
+    stored = encrypted(content(2 * LARGE + 1))
     stored[at] ^= 1
     assert not opens(stored)
 
 
 def test_an_object_of_another_length_does_not_open():
-    stored = sealed(content(33))
+    stored = encrypted(content(33))
     assert not any(opens(stored[:size]) for size in range(len(stored)))
     assert not any(opens(stored[start:]) for start in range(1, len(stored)))
     assert not opens(np.append(stored, np.uint8(0)))
@@ -80,12 +80,12 @@ def test_an_object_of_another_length_does_not_open():
 
 def test_an_object_that_is_larger_than_its_row_leaves_the_row_alone():
     row = np.zeros(32, np.uint8)
-    assert unseal(SECRET, KEY, sealed(content(33)), row) == 0
+    assert decrypt(SECRET, KEY, encrypted(content(33)), row) == 0
     assert not row.any()
 
 
 def test_an_object_is_bound_to_its_secret_and_to_each_character_of_its_key():
-    stored = sealed(content(33))
+    stored = encrypted(content(33))
     keys = [KEY[:-1], KEY + "0", *(f"{KEY[:at]}x{KEY[at + 1 :]}" for at in range(len(KEY)))]
     assert not any(opens(stored, key=key) for key in keys)
     assert not opens(stored, secret=Secret(SECOND))
@@ -94,22 +94,22 @@ def test_an_object_is_bound_to_its_secret_and_to_each_character_of_its_key():
 def test_threads_do_not_disturb_each_other():
     def comes_back(size):
         plain, back = content(size), np.zeros(size, np.uint8)
-        return unseal(SECRET, KEY, sealed(plain), back) == size and np.array_equal(plain, back)
+        return decrypt(SECRET, KEY, encrypted(plain), back) == size and np.array_equal(plain, back)
 
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(comes_back, range(2 * LARGE, 2 * LARGE + 32)))
 
 
-SEALS_AND_FORKS = """
+ENCRYPTS_AND_FORKS = """
 import os, random
 import numpy as np
 from kvledger.secret import Secret
-from kvledger.worker.memory.encryption import seal
+from kvledger.worker.memory.encryption import encrypt
 
 def print_some():
     target = np.zeros(49, np.uint8)
     for _ in range(50):
-        seal(Secret(bytes(32)), "key", np.zeros(1, np.uint8), target)
+        encrypt(Secret(bytes(32)), "key", np.zeros(1, np.uint8), target)
         os.write(1, f"{target[1:21].tobytes().hex()} {target[21:33].tobytes().hex()}\\n".encode())
 
 random.seed(0)  # vLLM seeds these generators in each rank
@@ -122,37 +122,38 @@ print_some()
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-def test_this_process_and_its_fork_seal_the_same_bytes_differently(tmp_path):
+def test_this_process_and_its_fork_encrypt_the_same_bytes_differently(tmp_path):
     """Unlike the next test, this test sees a twin, because a twin changes only this process."""
     plain = content(16)
-    sealed(plain)  # the child then needs no import
+    encrypted(plain)  # the child then needs no import
     if (child := os.fork()) == 0:
         try:
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(60)
-            (tmp_path / "object").write_bytes(sealed(plain))
+            (tmp_path / "object").write_bytes(encrypted(plain))
         finally:
             os._exit(0)
     os.waitpid(child, 0)
-    assert (tmp_path / "object").read_bytes() != sealed(plain).tobytes()
+    assert (tmp_path / "object").read_bytes() != encrypted(plain).tobytes()
 
 
 def test_no_salt_and_no_nonce_repeats_after_a_fork_or_a_restart():
-    command = [sys.executable, "-c", SEALS_AND_FORKS]
+    command = [sys.executable, "-c", ENCRYPTS_AND_FORKS]
     printed = [word for _ in range(2) for word in subprocess.check_output(command, timeout=120).split()]
     assert len(set(printed)) == len(printed) == 2 * (50 + 4 * 50) * 2
 
 
-@pytest.mark.parametrize("step", ["seal", "unseal"])
+@pytest.mark.parametrize("step", ["encrypt", "decrypt"])
 def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
     """The model's thread must go on. `cryptography` keeps the interpreter lock before release 50."""
     pytest.importorskip("cryptography", minversion="50")
     plain = content(LARGE // 2)  # numpy would give up the lock in a larger copy
-    stored = sealed(plain)
+    stored = encrypted(plain)
     monkeypatch.setattr("os.urandom", bytes)  # the kernel's random bytes give up the lock, too
-    work = {"seal": lambda: seal(SECRET, KEY, plain, stored), "unseal": lambda: unseal(SECRET, KEY, stored, plain)}[
-        step
-    ]
+    work = {
+        "encrypt": lambda: encrypt(SECRET, KEY, plain, stored),
+        "decrypt": lambda: decrypt(SECRET, KEY, stored, plain),
+    }[step]
     may_run, has_run = threading.Event(), threading.Event()
     other = threading.Thread(target=lambda: may_run.wait(HANG_S) and has_run.set())
     interval = sys.getswitchinterval()

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 
 from kvledger.errors import ProtocolError
-from kvledger.keys import SEALED
+from kvledger.keys import ENCRYPTED
 from kvledger.local_store.shared_memory import Located
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.worker.memory import private_rows
-from kvledger.worker.memory.encryption import SEAL_BYTES, unseal
-from kvledger.worker.transfer.codec import Sealers, decode
+from kvledger.worker.memory.encryption import ENCRYPTION_BYTES, decrypt
+from kvledger.worker.transfer.codec import Encryptors, decode
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
 from kvledger.worker.transfer.save import staged as staged_save
@@ -33,17 +33,17 @@ KV_BYTES, OBJECT_BYTES, ROW_BYTES = 512, 544, 640
 DONE = [(Result.DONE, ())]
 
 
-class SealedRank(TwoLayerRank):
+class EncryptedRank(TwoLayerRank):
     """The rank also stands in for its `SharedMemory`, which has the objects in `memory`."""
 
-    def __init__(self, way: str = "loop", sealers: Sealers | None = None) -> None:
-        super().__init__(way, row_bytes=ROW_BYTES, format=SEALED, secrets=(SECRET,))
+    def __init__(self, way: str = "loop", encryptors: Encryptors | None = None) -> None:
+        super().__init__(way, row_bytes=ROW_BYTES, format=ENCRYPTED, secrets=(SECRET,))
         keys = self.context.objects.key_space
         self.context.store.calls.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
         self.queue = SendQueue(self.clock)
-        sealers = sealers or Sealers(1, compress=False)
-        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, sealers=sealers)
+        encryptors = encryptors or Encryptors(1, compress=False)
+        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, encryptors=encryptors)
         self.memory: dict[str, Any] = {}
         self.say_once = lambda _: None
 
@@ -87,29 +87,31 @@ def _private_rows(request, monkeypatch):
 
 @pytest.mark.usefixtures("_private_rows")
 @pytest.mark.parametrize("way", ["loop", "PyTorch"])
-def test_a_save_seals_each_block_for_its_key_and_stages_no_plain_kv(way):
-    rank = SealedRank(way)
+def test_a_save_encrypts_each_block_for_its_key_and_stages_no_plain_kv(way):
+    rank = EncryptedRank(way)
     rank.save()
     staged = rank.staging.buffer.numpy().tobytes()
     for block, key in rank.keys.items():
-        sealed, opened = np.frombuffer(rank.backend.objects[key], np.uint8), np.zeros(OBJECT_BYTES, np.uint8)
-        assert unseal(SECRET, key, sealed, opened) == OBJECT_BYTES
+        encrypted, opened = np.frombuffer(rank.backend.objects[key], np.uint8), np.zeros(OBJECT_BYTES, np.uint8)
+        assert decrypt(SECRET, key, encrypted, opened) == OBJECT_BYTES
         assert opened[:KV_BYTES].tobytes() == plain(block)
         assert plain(block)[:32] not in staged
 
 
 @pytest.mark.usefixtures("_private_rows")
 def test_each_compressed_object_is_sent_with_its_own_size():
-    rank = SealedRank(sealers=Sealers(1, compress=True))
+    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
     rank.save()
-    short = {block for block, key in rank.keys.items() if len(rank.backend.objects[key]) < OBJECT_BYTES + SEAL_BYTES}
+    short = {
+        block for block, key in rank.keys.items() if len(rank.backend.objects[key]) < OBJECT_BYTES + ENCRYPTION_BYTES
+    }
     assert short == {0, 2, 4, 6}
 
 
 @pytest.mark.parametrize(("piece_bytes", "sizes"), [(2 * KV_BYTES, [2] * 4), (1, [1] * 8)])
-def test_a_slot_of_sealed_objects_has_its_own_limit(monkeypatch, piece_bytes, sizes):
-    monkeypatch.setattr(staged_save, "SEALED_PIECE_BYTES", piece_bytes)
-    rank = SealedRank()
+def test_a_slot_of_encrypted_objects_has_its_own_limit(monkeypatch, piece_bytes, sizes):
+    monkeypatch.setattr(staged_save, "ENCRYPTED_PIECE_BYTES", piece_bytes)
+    rank = EncryptedRank()
     rank.saver.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
     assert [len(batch.keys) for batch in rank.queue.waiting()] == sizes
 
@@ -119,7 +121,7 @@ def test_a_slot_of_sealed_objects_has_its_own_limit(monkeypatch, piece_bytes, si
 @pytest.mark.parametrize("way", ["loop", "loop as beside a GPU", "PyTorch"])
 @pytest.mark.parametrize("source", ["get", "folder"])
 def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, source, way, compress):
-    rank = SealedRank(way, Sealers(1, compress=compress))
+    rank = EncryptedRank(way, Encryptors(1, compress=compress))
     rank.save()
     objects, keys = rank.backend.objects, rank.keys
     objects[keys[1]] = objects[keys[7]]
@@ -137,10 +139,10 @@ def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, 
 @pytest.mark.usefixtures("_private_rows")
 @pytest.mark.parametrize("way", ["loop", "PyTorch"])
 def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
-    rank = SealedRank(way, Sealers(1, compress=True))
+    rank = EncryptedRank(way, Encryptors(1, compress=True))
     rank.save()
     shared = {block: rank.backend.objects[key] for block, key in rank.keys.items() if block != 5}
-    shared[7], shared[6] = flipped(shared[7]), shared[6][:SEAL_BYTES]
+    shared[7], shared[6] = flipped(shared[7]), shared[6][:ENCRYPTION_BYTES]
     rank.memory = {rank.keys[block]: np.frombuffer(data, np.uint8) for block, data in shared.items()}
     rank.context.store.calls.shared = cast("Any", rank)
     assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
@@ -150,14 +152,14 @@ def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
 
 
 def test_the_blocks_of_a_slot_are_copied_together():
-    rank = SealedRank("PyTorch")
+    rank = EncryptedRank("PyTorch")
     out_of_blocks, into_blocks = (before(rank.layout, copy, lambda: None) for copy in ("gather", "scatter"))
     rank.save()
     assert (rank.load(), len(out_of_blocks), len(into_blocks)) == (DONE, 2, 2)
 
 
-def test_a_sealed_object_is_never_decoded_like_a_plain_object():
-    rank = SealedRank()
+def test_an_encrypted_object_is_never_decoded_like_a_plain_object():
+    rank = EncryptedRank()
     (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, BLOCKS))
-    with pytest.raises(ProtocolError, match=r"^a sealed object .* used \(action DmaAnything\)$"):
+    with pytest.raises(ProtocolError, match=r"^an encrypted object .* used \(action DmaAnything\)$"):
         decode(cast("Any", SimpleNamespace(group=group)), {})

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.objects import RankObjects
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
@@ -28,7 +28,11 @@ class Saver(Rank):
             rows_with_nan=lambda rows: [at for at, row in enumerate(rows) if row.tobytes().startswith(spoiled)],
         )
         self.staged = StagedSave(
-            self.context, self.staging, SendQueue(self.clock), refused_retry_s=1.0, sealers=Sealers(1, compress=False)
+            self.context,
+            self.staging,
+            SendQueue(self.clock),
+            refused_retry_s=1.0,
+            encryptors=Encryptors(1, compress=False),
         )
 
     def save(self, blocks, job_id=1, **fields):

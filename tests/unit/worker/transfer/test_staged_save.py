@@ -13,7 +13,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.runtime.health import Health
 from kvledger.worker.fence import Fence
-from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
@@ -30,7 +30,7 @@ class Storer(Rank):
         super().__init__(**key_fields)
         self.queue = SendQueue(self.clock)
         self.save = StagedSave(
-            self.context, self.staging, self.queue, refused_retry_s=retry_s, sealers=Sealers(1, compress=False)
+            self.context, self.staging, self.queue, refused_retry_s=retry_s, encryptors=Encryptors(1, compress=False)
         )
         self.given_back = before(self.staging, "give_back", lambda: None)
 
@@ -311,7 +311,7 @@ def test_batches_that_nobody_will_send_fail():
 def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
     rank = TwoLayerRank(way)
     save = StagedSave(
-        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, sealers=Sealers(1, compress=False)
+        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, encryptors=Encryptors(1, compress=False)
     )
     gather, by_pytorch = rank.layout.gather, []
 
@@ -404,7 +404,7 @@ def test_beside_a_gpu_a_slot_has_at_least_a_quarter_of_the_rows(monkeypatch):
     monkeypatch.setattr(staged_save, "PIECE_BYTES", 1)
     rank = TwoLayerRank("loop as beside a GPU")
     save = StagedSave(
-        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, sealers=Sealers(1, compress=False)
+        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, encryptors=Encryptors(1, compress=False)
     )
     save.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
     assert [len(batch.keys) for batch in save.send_queue.waiting()] == [2, 1]

@@ -13,10 +13,10 @@ from kvledger.protocol import Kind
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.batch import Staged
-from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.keeper.copies import copy_down
 from tests.unit.worker.ranks import Rank
-from tests.unit.worker.transfer.test_encrypted_transfers import SealedRank, flipped
+from tests.unit.worker.transfer.test_encrypted_transfers import EncryptedRank, flipped
 from tests.unit.worker.transfer.test_load_paths import Loader
 from tests.unit.worker.two_layers import OWN, stored
 
@@ -61,8 +61,8 @@ def test_a_cut_object_is_not_copied_even_if_new_memory_still_holds_its_end(monke
     assert copied(rank, "shared", (3,), forms=(form,)) == {}
 
 
-def test_only_authentic_objects_are_copied_and_they_stay_sealed():
-    rank = SealedRank(sealers=Sealers(1, compress=True))
+def test_only_authentic_objects_are_copied_and_they_stay_encrypted():
+    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
     rank.save()
     objects, keys = rank.backend.objects, rank.keys
     objects[keys[0]], objects[keys[1]] = flipped(objects[keys[0]]), objects[keys[7]]
@@ -70,9 +70,9 @@ def test_only_authentic_objects_are_copied_and_they_stay_sealed():
 
 
 def test_an_object_that_the_cipher_refuses_is_not_copied_even_if_the_cipher_leaves_right_bytes(monkeypatch):
-    rank, unseal = SealedRank(), codec.unseal
+    rank, decrypt = EncryptedRank(), codec.decrypt
     rank.save()
-    monkeypatch.setattr(codec, "unseal", lambda *arguments: 0 * unseal(*arguments))
+    monkeypatch.setattr(codec, "decrypt", lambda *arguments: 0 * decrypt(*arguments))
     assert copied(rank, "store", (3,)) == {}
 
 

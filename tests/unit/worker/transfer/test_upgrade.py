@@ -9,13 +9,13 @@ from harness.memory_store import MemoryStore
 from kvledger.keys import CHECKED, COMPRESSED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Use
-from kvledger.worker.transfer.codec import Sealers
+from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.keeper.errands import Keeper
 from tests.support.limits import HANG_S
 from tests.support.old_store import JoinedStore
 from tests.support.watched import for_rank
 from tests.unit.worker.ranks import block_of
-from tests.unit.worker.transfer.test_encrypted_transfers import BLOCKS, SealedRank
+from tests.unit.worker.transfer.test_encrypted_transfers import BLOCKS, EncryptedRank
 from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, stored
 
 FATES = st.tuples(
@@ -56,8 +56,8 @@ def test_only_right_objects_are_copied_and_a_late_put_keeps_its_memory(number, f
         assert copied.keys() == {key for key in right if not fates[block_of(key)][-1]}
 
 
-def test_a_sealed_object_is_copied_as_it_has_arrived():
-    rank = SealedRank(sealers=Sealers(1, compress=True))
+def test_an_encrypted_object_is_copied_as_it_has_arrived():
+    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
     rank.save()
     old = MemoryStore(rank.backend.objects.copy())
     rank.backend.objects.clear()

@@ -27,7 +27,7 @@ from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
-from kvledger.worker.transfer.codec import check_rows, decode, open_sealed
+from kvledger.worker.transfer.codec import check_rows, decode, decrypt_rows
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
@@ -104,9 +104,9 @@ class StagedLoad(Transfer):
     ) -> None:
         batch = Batch(run, group, positions, slot)
         if group.secret is not None:
-            sealed = source.in_place(batch)
-            whole = {position: len(stored) for position, stored in sealed.items()}
-            right = _sealed_into_blocks(self._writer, batch, group.secret, sealed)
+            encrypted = source.in_place(batch)
+            whole = {position: len(stored) for position, stored in encrypted.items()}
+            right = _encrypted_into_blocks(self._writer, batch, group.secret, encrypted)
         else:
             whole = decode(batch, source.read(batch))
             right = self._writer.from_rows(batch, list(whole), settled=False)
@@ -197,17 +197,19 @@ class DirectLoad(Transfer):
 def _into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
     """Steps 2 and 3, for objects in staging rows. Returns the positions of the wrong objects."""
     if batch.group.secret is not None:
-        right = _sealed_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
+        right = _encrypted_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
     else:
         right = writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
     batch.run.outcome.prove(right)
     return _others(arrived, set(right))
 
 
-def _sealed_into_blocks(writer: BlockWriter, batch: Batch, secret: Secret, sealed: Mapping[int, Row]) -> list[int]:
-    """Steps 2 and 3 for sealed objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
+def _encrypted_into_blocks(
+    writer: BlockWriter, batch: Batch, secret: Secret, encrypted: Mapping[int, Row]
+) -> list[int]:
+    """Steps 2 and 3 for encrypted objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
     right = []
-    for opened in open_sealed(batch, secret, sealed, writer.context.private_slot()):
+    for opened in decrypt_rows(batch, secret, encrypted, writer.context.private_slot()):
         right += writer.from_rows(opened, opened.positions, settled=True)
     return right
 

@@ -18,7 +18,7 @@ from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND
 from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.codec import Sealers, fill_rows
+from kvledger.worker.transfer.codec import Encryptors, fill_rows
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.objects import ObjectGroup
@@ -36,8 +36,8 @@ PIECE_BYTES = 32 << 20
 """The size of a slot. The store takes one while the rank fills the next, so only the last adds to the time of a save."""
 SLOTS_BESIDE_GPU = 4
 """With a GPU, each slot costs much interpreter time, so the staging memory is cut into only so many slots."""
-SEALED_PIECE_BYTES = 16 << 20
-"""A slot of sealed objects takes longer to fill, and the store waits for the first slot."""
+ENCRYPTED_PIECE_BYTES = 16 << 20
+"""A slot of encrypted objects takes longer to fill, and the store waits for the first slot."""
 
 NAME = Kind.STORE.value
 
@@ -64,11 +64,11 @@ class StagedSave:
         send_queue: SendQueue,
         *,
         refused_retry_s: float,
-        sealers: Sealers,
+        encryptors: Encryptors,
         keepers: Sequence[Keeper] = (),
     ) -> None:
         self.keepers = keepers
-        self.sealers = sealers
+        self.encryptors = encryptors
         self.context = context
         self.staging = staging
         self.send_queue = send_queue
@@ -163,7 +163,7 @@ class StagedSave:
             if group.secret is None:
                 self._copy_blocks(job, group, positions, slot)
             else:
-                self._copy_and_seal(batch, group, group.secret)
+                self._copy_and_encrypt(batch, group, group.secret)
         except BaseException:
             self.staging.give_back(slot)
             raise
@@ -175,7 +175,7 @@ class StagedSave:
 
     def _slot_rows(self, group: ObjectGroup) -> int:
         if group.secret is not None:
-            return max(1, SEALED_PIECE_BYTES // group.layout.object_bytes)
+            return max(1, ENCRYPTED_PIECE_BYTES // group.layout.object_bytes)
         least = len(self.staging) // SLOTS_BESIDE_GPU if group.layout.via_buffer else 0
         return max(1, least, PIECE_BYTES // group.layout.object_bytes)
 
@@ -190,7 +190,7 @@ class StagedSave:
                 if positions[row] not in job.partial:
                     raise NanError(positions[row], check.layer)
 
-    def _copy_and_seal(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
+    def _copy_and_encrypt(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
         """Encrypt the blocks by way of private memory. Other processes can read a slot, so no plain KV may reach it."""
         private, targets = self.context.private_slot(), batch.slot.rows.numpy()
         for first in range(0, len(batch.positions), len(private.rows)):
@@ -198,7 +198,9 @@ class StagedSave:
             copies = private.subslot(0, len(positions))
             self._copy_blocks(batch.job, group, positions, copies)
             plain_rows = enumerate(copies.rows[:, : group.object_bytes].numpy(), first)
-            sizes = self.sealers.seal(secret, [(batch.keys[row], plain, targets[row]) for row, plain in plain_rows])
+            sizes = self.encryptors.encrypt(
+                secret, [(batch.keys[row], plain, targets[row]) for row, plain in plain_rows]
+            )
             batch.packed.update(enumerate(sizes, first))
 
     # -- slots to the store --------------------------------------------------
