@@ -11,7 +11,7 @@ from kvledger.scheduler.context import Context
 from kvledger.scheduler.lookup.hit_state import PendingLookup
 from kvledger.scheduler.lookup.hits import AcceptedLoad
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.request_log import log_request
+from kvledger.scheduler.request_line import log_request
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
 from kvledger.vllm_glue.compat import skips_hits

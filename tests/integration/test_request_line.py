@@ -20,7 +20,7 @@ LONGER = [*PROMPT, *range(300, 312)]
 @pytest.fixture
 def lines(caplog):
     """The fields of each line so far."""
-    logger = logging.getLogger("kvledger.scheduler.request_log")
+    logger = logging.getLogger("kvledger.scheduler.request_line")
     found = []
     handler = logging.Handler()
     handler.emit = lambda record: found.append(record.getMessage())
