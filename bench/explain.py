@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from bench.harness import Findings, Options
-from kvledger.scheduler.record.format import BLOCK_TOKENS, FINE_TOKENS, MARK_EVERY, POSITION_BITS, Line, Prefill
+from kvledger.scheduler.request_log.format import BLOCK_TOKENS, FINE_TOKENS, MARK_EVERY, POSITION_BITS, Line, Prefill
 
 TURN_TOKENS = 2048
 AGENTS = 1000

@@ -19,7 +19,7 @@ from bench.connectors import on_store
 from bench.harness import KVLEDGER, Findings, Options
 from bench.prompts import prompt_of
 from bench.scheduler import BenchScheduler, room_for
-from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_log.requests import RequestRecord
 
 REQUESTS = 16
 CASES = ((2048, 200), (32_768, 200), (32_768, 1), (2048, 1))

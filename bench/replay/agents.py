@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from kvledger.scheduler.record.format import BLOCK_TOKENS, Line
+from kvledger.scheduler.request_log.format import BLOCK_TOKENS, Line
 
 
 def convert(files: Sequence[Path], sessions: int, minutes: float, seed: int) -> list[Line]:

@@ -41,7 +41,7 @@ from bench.replay.trace import Trace
 from harness.children import run_module
 from kvledger.analysis.sizing.fleet import Fleet
 from kvledger.analysis.sizing.period import Period
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 PLANNED, PLANNED_BACK, ENDLESS = CALCULATED = "plan, memory", "plan, write-back", "plan, endless store"
 """The columns that `kvledger plan` calculates."""

@@ -71,7 +71,7 @@ TEST_GROUP = 1003
 ABSENT_GROUP = 1004
 """In a key that is only asked for. A program's own client may read each key, so these keys have the usual form, too."""
 SEED_GROUP = 1005
-"""In the keys that spell the seed of the records' key (`scheduler/record/key_places.py`)."""
+"""In the keys that spell the seed of the records' key (`scheduler/request_log/key_places.py`)."""
 
 
 def record_seed_key(digits: str) -> str:

@@ -11,7 +11,7 @@ from kvledger.local_store.attachment import ensure_local_store, find_local_store
 from kvledger.local_store.daemon_socket import host_socket
 from kvledger.local_store.process import LONGEST_LOG
 from kvledger.local_store.socket_server import take_name
-from kvledger.scheduler.record.key_places import InFile, new_seed
+from kvledger.scheduler.request_log.key_places import InFile, new_seed
 from kvledger.settings.loading import load_settings
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until

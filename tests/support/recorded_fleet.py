@@ -13,8 +13,8 @@ from vllm.v1.request import Request
 
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.record import prefills
-from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_log import prefills
+from kvledger.scheduler.request_log.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
 from kvledger_conformance.engine.compat import make_hasher

@@ -19,10 +19,10 @@ from kvledger.scheduler.conversations.turns import Turns, TurnState
 from kvledger.scheduler.lookup.hits import AcceptedLoad
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.service import LookupService
-from kvledger.scheduler.record.facts import EngineFacts
-from kvledger.scheduler.record.key import RecordKey
-from kvledger.scheduler.record.prefills import Prefills
-from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_log.facts import EngineFacts
+from kvledger.scheduler.request_log.key import RecordKey
+from kvledger.scheduler.request_log.prefills import Prefills
+from kvledger.scheduler.request_log.requests import RequestRecord
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.uses import Uses

@@ -16,7 +16,7 @@ import itertools
 import os
 from collections.abc import Sequence
 
-from kvledger.scheduler.record.format import FINE_TOKENS, WINDOW
+from kvledger.scheduler.request_log.format import FINE_TOKENS, WINDOW
 from tests.simulated.generated.client import Client
 from tests.simulated.generated.reference import FIRST_PICTURE, NEXT_TOKEN, UNCHECKED_COPIES
 from tests.simulated.generated.story import Setup, is_picture

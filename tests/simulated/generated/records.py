@@ -9,7 +9,7 @@ from pathlib import Path
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
-from kvledger.scheduler.record import requests
+from kvledger.scheduler.request_log import requests
 from tests.simulated.generated.client import Client
 from tests.simulated.generated.evictions import has_known_miss
 from tests.simulated.generated.prefills import Prefill, Prefills

@@ -20,7 +20,7 @@ from kvledger.analysis.misses.causes import Cause, Part, Position
 from kvledger.analysis.misses.matches import KnownText, Match, Prefix, shift_of
 from kvledger.analysis.misses.patterns import SMALL_SHIFT, pattern_of
 from kvledger.analysis.sizing.trace import Request, Trace
-from kvledger.scheduler.record.format import ID_BYTES, WINDOW, Prefill
+from kvledger.scheduler.request_log.format import ID_BYTES, WINDOW, Prefill
 
 STORE_LACKS_BLOCK = frozenset({"not_stored", "engine_alone", "no_state", "too_short", "too_slow", "disk_too_slow"})
 """With these reasons, the lookup has shown that the store has no more than `Prefill.stored`."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from kvledger.analysis.misses.causes import Part, Position
 from kvledger.analysis.misses.places import JITTER_TOKENS
 from kvledger.analysis.misses.tally import Tallies, Tally
-from kvledger.scheduler.record.format import FINE_TOKENS
+from kvledger.scheduler.request_log.format import FINE_TOKENS
 
 MOST_OPEN = 10_000
 """Each prompt may be unlike all others. From so many tallies on, the smaller half only counts in the totals."""

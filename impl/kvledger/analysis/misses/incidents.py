@@ -12,7 +12,7 @@ from kvledger.analysis.misses.causes import NO_ANSWER, Cause, Incident, Incident
 from kvledger.analysis.misses.distances import Distances
 from kvledger.analysis.misses.matches import Prefix, Recorded
 from kvledger.analysis.misses.seen import Numbers
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 SURELY_FITS = 0.7
 """Of the store's size. A master evicts from about 0.85 on."""

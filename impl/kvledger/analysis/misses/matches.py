@@ -12,7 +12,7 @@ import xxhash
 
 from kvledger.analysis.misses.seen import NOBODY, Numbers, Seen
 from kvledger.analysis.sizing.trace import Request
-from kvledger.scheduler.record.format import ID_BYTES, MARK_EVERY, POSITION_BITS, WINDOW, Prefill
+from kvledger.scheduler.request_log.format import ID_BYTES, MARK_EVERY, POSITION_BITS, WINDOW, Prefill
 
 LONGEST_GAP = 10 * MARK_EVERY
 """Text has hardly any longer gap between two marks. An image has."""

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from kvledger.analysis.misses.causes import Pattern, Position
-from kvledger.scheduler.record.format import (
+from kvledger.scheduler.request_log.format import (
     FINE_TOKENS,
     ID_BYTES,
     MARK_EVERY,

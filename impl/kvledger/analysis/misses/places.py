@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from kvledger.analysis.misses.causes import Position
-from kvledger.scheduler.record.format import FINE_TOKENS
+from kvledger.scheduler.request_log.format import FINE_TOKENS
 
 NONCE_TOKENS = FINE_TOKENS // 4
 """In one application, changes that are so near have the same reason."""

@@ -12,7 +12,7 @@ from kvledger.analysis.sizing.overlaps import Overlaps, find_overlaps
 from kvledger.analysis.sizing.period import Period, Rate
 from kvledger.analysis.sizing.traffic import Traffic
 from kvledger.analysis.sizing.write_back import Engines, WriteBackStore
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 USABLE = {"memory": 0.85, "disk": 0.96}
 """The share of a tier that holds whole prompts. The master evicts 3 % when the memory is 86.5 % full."""

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from kvledger.analysis.sizing.reading import Text, texts
 from kvledger.analysis.sizing.schedules import Schedule, add_own_ids
-from kvledger.scheduler.record.format import BlockTokens, Line, Time, TimeUnit, Tokens
+from kvledger.scheduler.request_log.format import BlockTokens, Line, Time, TimeUnit, Tokens
 
 UNIT_MS = {TimeUnit.S: 1e3, TimeUnit.MS: 1.0, TimeUnit.US: 1e-3, TimeUnit.NS: 1e-6}
 UNIT_NAMES = {

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from xxhash import xxh3_64_intdigest
 
 from kvledger.analysis.sizing.trace import Request
-from kvledger.scheduler.record.format import ID_BYTES
+from kvledger.scheduler.request_log.format import ID_BYTES
 
 ROOT = 0
 """The place of the empty prefix."""

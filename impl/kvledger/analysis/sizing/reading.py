@@ -16,7 +16,7 @@ import msgspec
 import xxhash
 
 from kvledger.errors import KvledgerError
-from kvledger.scheduler.record.format import MOST_TOKENS, Line
+from kvledger.scheduler.request_log.format import MOST_TOKENS, Line
 
 LONGEST_LINE = 64 << 20
 _EXAMPLE = '{"timestamp": 0, "input_length": 600, "output_length": 20, "hash_ids": [0, 1]}'

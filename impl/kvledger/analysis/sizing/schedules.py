@@ -9,7 +9,7 @@ import xxhash
 from msgspec import field
 
 from kvledger.analysis.sizing.reading import FORMAT, Text, TraceError
-from kvledger.scheduler.record.format import MOST_TOKENS, Amount, Line, Time, Tokens
+from kvledger.scheduler.request_log.format import MOST_TOKENS, Amount, Line, Time, Tokens
 
 JUDGED_LINES = 1000
 """So many lines, from the first later turn on, decide whether a file's turns are whole prompts."""

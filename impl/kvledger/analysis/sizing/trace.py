@@ -18,7 +18,7 @@ import xxhash
 from kvledger.analysis.sizing.forms import TraceFile
 from kvledger.analysis.sizing.reading import FORMAT, TraceError
 from kvledger.runtime.syscalls import memfd_create
-from kvledger.scheduler.record.format import ID_BYTES, Facts, Line, Prefill, TimeUnit
+from kvledger.scheduler.request_log.format import ID_BYTES, Facts, Line, Prefill, TimeUnit
 
 MOST_EQUAL = 256
 """Two files with more equal requests overlap, however long the files are."""

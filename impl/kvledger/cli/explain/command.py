@@ -30,7 +30,7 @@ def explain(
 
     The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for an invalid argument.
     """
-    from kvledger.analysis.misses.records import tally_records  # other commands start without NumPy
+    from kvledger.analysis.misses.request_logs import tally_records  # other commands start without NumPy
 
     if plot is not None:
         check_plot(plot)

@@ -16,7 +16,7 @@ from kvledger.cli.plan.report import make_report
 from kvledger.cli.plan.scenario import Question, Scenario
 from kvledger.cli.plan.show import show
 from kvledger.cli.traces import Plot, check_plot, long_work, print_report, trace_paths, write_plot
-from kvledger.scheduler.record.format import MOST_TOKENS, TimeUnit
+from kvledger.scheduler.request_log.format import MOST_TOKENS, TimeUnit
 from kvledger.settings import config_values
 
 MOST_ENGINES = 100_000

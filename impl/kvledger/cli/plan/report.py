@@ -13,7 +13,7 @@ from kvledger.analysis.sizing.period import Gap
 from kvledger.analysis.sizing.routing import Routing
 from kvledger.analysis.sizing.trace import Progress
 from kvledger.cli.plan.scenario import Scenario
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 MOST_ROWS = 12
 FLAT = 0.002

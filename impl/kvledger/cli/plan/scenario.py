@@ -15,7 +15,7 @@ from kvledger.analysis.sizing.trace import Progress, Trace
 from kvledger.analysis.sizing.traffic import Traffic
 from kvledger.cli import units
 from kvledger.cli.common import error_console, fail
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 NOTABLE_EXCESS = 0.02
 """If the real hit rate exceeds the best simulated rate by more than this, the command warns."""

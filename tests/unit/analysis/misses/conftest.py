@@ -2,7 +2,7 @@ import contextlib
 
 import pytest
 
-from kvledger.scheduler.record import requests
+from kvledger.scheduler.request_log import requests
 from tests.support.limits import HANG_S
 from tests.support.recorded_fleet import RecordedFleet
 

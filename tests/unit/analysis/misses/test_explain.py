@@ -8,7 +8,7 @@ import re
 import pytest
 from matplotlib.text import Text
 
-from kvledger.analysis.misses import records
+from kvledger.analysis.misses import request_logs
 from kvledger.analysis.misses.analysis import STORE_LACKS_BLOCK
 from kvledger.cli import traces
 from kvledger.cli.explain import command
@@ -76,7 +76,7 @@ def test_a_miss_after_write_back_is_not_blamed_on_the_size_alone(
 
 
 def test_further_tenants_share_a_row(fleets, monkeypatch):
-    monkeypatch.setattr(records, "MOST_TENANTS", 1)
+    monkeypatch.setattr(request_logs, "MOST_TENANTS", 1)
     first, others = two_tenants(fleets()).explain("--by-tenant")["tenants"]
     assert (first["verdict"]["position"], others["tenant"], others["computed_tokens"]) == (12, "all others", 10_240)
 
@@ -84,7 +84,7 @@ def test_further_tenants_share_a_row(fleets, monkeypatch):
 def test_batches_do_not_change_the_answer_and_show_progress(fleets, monkeypatch):
     fleet = two_tenants(fleets())
     at_once = fleet.explain()
-    monkeypatch.setattr(records, "BATCH_REQUESTS", 1)
+    monkeypatch.setattr(request_logs, "BATCH_REQUESTS", 1)
     monkeypatch.setattr(traces, "PROGRESS_EVERY_S", 0)
     result = kvledger("explain", fleet.directory, "--json")
     assert (json.loads(result.stdout), "explaining: 50%" in result.stderr) == (at_once, True)

@@ -9,7 +9,7 @@ from kvledger.analysis.sizing.period import Period
 from kvledger.analysis.sizing.routing import Routing, route
 from kvledger.analysis.sizing.trace import Request
 from kvledger.analysis.sizing.traffic import Traffic
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 
 def fleet(prompts, *, engine="", facts=None, engines="a", first=0):

@@ -7,7 +7,7 @@ import pytest
 
 from kvledger.analysis.sizing.reading import TraceError
 from kvledger.analysis.sizing.trace import read_trace
-from kvledger.scheduler.record.format import TimeUnit
+from kvledger.scheduler.request_log.format import TimeUnit
 
 
 @pytest.fixture

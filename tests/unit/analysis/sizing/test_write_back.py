@@ -12,7 +12,7 @@ from kvledger.analysis.sizing.period import Period
 from kvledger.analysis.sizing.trace import Request
 from kvledger.analysis.sizing.traffic import Traffic
 from kvledger.analysis.sizing.write_back import find_paths
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 
 BLOCK_TOKENS, BLOCK_BYTES = 2, 10
 

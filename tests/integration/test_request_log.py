@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from kvledger.keys import is_note, parse_key
-from kvledger.scheduler.record import files, requests
-from kvledger.scheduler.record.files import RecordFiles
+from kvledger.scheduler.request_log import files, requests
+from kvledger.scheduler.request_log.files import RecordFiles
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
 from tests.support.limits import HANG_S

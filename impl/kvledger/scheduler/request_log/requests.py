@@ -16,11 +16,11 @@ import msgspec
 from kvledger.runtime.clock import real_time
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns
-from kvledger.scheduler.record.facts import EngineFacts
-from kvledger.scheduler.record.files import RecordFiles
-from kvledger.scheduler.record.format import BLOCK_TOKENS, Facts, Line
-from kvledger.scheduler.record.ids import HASH_BYTES, ID_BITS, Ids, joined
-from kvledger.scheduler.record.prefills import Noted, Prefills, tokens_with_kv
+from kvledger.scheduler.request_log.facts import EngineFacts
+from kvledger.scheduler.request_log.files import RecordFiles
+from kvledger.scheduler.request_log.format import BLOCK_TOKENS, Facts, Line
+from kvledger.scheduler.request_log.ids import HASH_BYTES, ID_BITS, Ids, joined
+from kvledger.scheduler.request_log.prefills import Noted, Prefills, tokens_with_kv
 from kvledger.scheduler.request_state import RequestState
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time
-from kvledger.scheduler.record.key_places import InFile, InMemory, InTier, Place, new_seed
+from kvledger.scheduler.request_log.key_places import InFile, InMemory, InTier, Place, new_seed
 from kvledger.settings.config import Settings
 from kvledger.watched_tier import WatchedTier
 

@@ -11,7 +11,7 @@ POSITION_BITS = 24
 MOST_TOKENS = 1 << POSITION_BITS
 FINE_TOKENS = 128
 WINDOW = 32
-"""A mark stands for so many tokens (`scheduler/record/marks.py`)."""
+"""A mark stands for so many tokens (`scheduler/request_log/marks.py`)."""
 MARK_EVERY = 64
 """On average, one of so many windows gets a mark."""
 

@@ -9,7 +9,7 @@ from kvledger.analysis.misses.incidents import IncidentFinder
 from kvledger.analysis.misses.matches import Match, Matcher, Recorded
 from kvledger.analysis.misses.tally import Period, Tallies, Tally
 from kvledger.analysis.sizing.trace import Progress, Trace
-from kvledger.scheduler.record.format import FINE_TOKENS
+from kvledger.scheduler.request_log.format import FINE_TOKENS
 
 MOST_TENANTS = 10_000
 OTHER_TENANTS = "all others"

@@ -11,8 +11,8 @@ import pytest
 from harness.memory_store import MemoryStore
 from kvledger.keys import KeySpace
 from kvledger.mooncake.master_metrics import Space
-from kvledger.scheduler.record.facts import EngineFacts
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.facts import EngineFacts
+from kvledger.scheduler.request_log.format import Facts
 from kvledger.settings.config import Settings
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Stored

@@ -10,10 +10,10 @@ from msgspec import Struct
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
 from kvledger.scheduler.lookup.reasons import Reason
-from kvledger.scheduler.record.forks import Forks
-from kvledger.scheduler.record.format import FINE_TOKENS, ID_BYTES, WINDOW, Prefill
-from kvledger.scheduler.record.ids import HASH_BYTES, Ids, joined
-from kvledger.scheduler.record.marks import Windows, choose_windows, marks_of
+from kvledger.scheduler.request_log.forks import Forks
+from kvledger.scheduler.request_log.format import FINE_TOKENS, ID_BYTES, WINDOW, Prefill
+from kvledger.scheduler.request_log.ids import HASH_BYTES, Ids, joined
+from kvledger.scheduler.request_log.marks import Windows, choose_windows, marks_of
 from kvledger.scheduler.sources import Sources
 
 if TYPE_CHECKING:

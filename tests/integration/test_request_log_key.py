@@ -12,7 +12,7 @@ from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.meter import Meter
 from kvledger.runtime.faults import Faults
-from kvledger.scheduler.record.key import RecordKey
+from kvledger.scheduler.request_log.key import RecordKey
 from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings
 from kvledger.watched_tier import WatchedTier

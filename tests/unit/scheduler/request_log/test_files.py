@@ -9,8 +9,8 @@ from unittest import mock
 
 import pytest
 
-from kvledger.scheduler.record import files
-from kvledger.scheduler.record.files import RecordFiles
+from kvledger.scheduler.request_log import files
+from kvledger.scheduler.request_log.files import RecordFiles
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ import pytest
 
 from harness.faults import Gate
 from kvledger.analysis.sizing.reading import texts
-from kvledger.scheduler.record import requests
-from kvledger.scheduler.record.format import Facts, Line
-from kvledger.scheduler.record.prefills import Prefills
-from kvledger.scheduler.record.requests import RequestRecord
+from kvledger.scheduler.request_log import requests
+from kvledger.scheduler.request_log.format import Facts, Line
+from kvledger.scheduler.request_log.prefills import Prefills
+from kvledger.scheduler.request_log.requests import RequestRecord
 from kvledger.scheduler.request_state import RequestState
 from tests.support import plans
 from tests.support.clock import FakeClock
@@ -163,7 +163,7 @@ def test_facts_are_measured_once_a_minute_but_each_file_begins_with_them(recorde
     made.measure.side_effect = [None, None, facts, later]
     for prompt, now in enumerate([100, 100, 101, 102, 159, 160], 1):
         monkeypatch.setattr(requests, "real_time", FakeClock(now))
-        monkeypatch.setattr("kvledger.scheduler.record.files.FILE_BYTES", 1 if prompt == 4 else 9999)
+        monkeypatch.setattr("kvledger.scheduler.request_log.files.FILE_BYTES", 1 if prompt == 4 else 9999)
         made.add(prompt)
         made.write()
     assert [line.facts for line in made.lines()] == [None, facts, None, None, facts, later]

@@ -14,8 +14,8 @@ from itertools import accumulate, pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from kvledger.scheduler.record.format import MARK_EVERY, POSITION_BITS, WINDOW
-from kvledger.scheduler.record.ids import Ids, random_bytes
+from kvledger.scheduler.request_log.format import MARK_EVERY, POSITION_BITS, WINDOW
+from kvledger.scheduler.request_log.ids import Ids, random_bytes
 
 TABLE_BITS = 10
 """The hash takes one random number for a token's low bits, and one for its high bits."""

@@ -9,7 +9,7 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_metrics import Space
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn
-from kvledger.scheduler.record.format import Facts
+from kvledger.scheduler.request_log.format import Facts
 from kvledger.tiers.interface import Rows, Tier
 
 

@@ -5,9 +5,9 @@ from array import array
 import numpy as np
 import pytest
 
-from kvledger.scheduler.record import marks
-from kvledger.scheduler.record.ids import Ids
-from kvledger.scheduler.record.marks import choose_windows, marks_of
+from kvledger.scheduler.request_log import marks
+from kvledger.scheduler.request_log.ids import Ids
+from kvledger.scheduler.request_log.marks import choose_windows, marks_of
 
 TEXT = random.Random(0).choices(range(260_000), k=64_000)
 
