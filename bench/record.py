@@ -19,7 +19,7 @@ from bench.connectors import on_store
 from bench.harness import KVLEDGER, Findings, Options
 from bench.prompts import prompt_of
 from bench.scheduler import BenchScheduler, room_for
-from kvledger.scheduler.request_log.requests import RequestRecord
+from kvledger.scheduler.request_log.requests import RequestLog
 
 REQUESTS = 16
 CASES = ((2048, 200), (32_768, 200), (32_768, 1), (2048, 1))
@@ -56,7 +56,7 @@ def _shares(prompt: int, answer: int) -> tuple[float, float]:
     requests = 2 * REQUESTS * (32_768 // prompt if answer == 1 else 1)
     with ExitStack() as stack:
         for name, spent in (("add", of_adding), ("_write", of_writing)):
-            stack.enter_context(mock.patch.object(RequestRecord, name, _timed(getattr(RequestRecord, name), spent)))
+            stack.enter_context(mock.patch.object(RequestLog, name, _timed(getattr(RequestLog, name), spent)))
         stack.enter_context(on_store())
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
         stack.enter_context(mock.patch.dict(os.environ, KVLEDGER_RECORD_DIR=directory))

@@ -71,10 +71,10 @@ TEST_GROUP = 1003
 ABSENT_GROUP = 1004
 """In a key that is only asked for. A program's own client may read each key, so these keys have the usual form, too."""
 SEED_GROUP = 1005
-"""In the keys that spell the seed of the records' key (`scheduler/request_log/key_places.py`)."""
+"""In the keys that spell the seed of the request logs' key (`scheduler/request_log/key_places.py`)."""
 
 
-def record_seed_key(digits: str) -> str:
+def log_seed_key(digits: str) -> str:
     """The note that a seed begins with these hex digits. All engines of a store share it, whatever their namespace."""
     return f"kvl{CHECKED}@records@r0@g{SEED_GROUP}@{len(digits):02x}{digits:0<62}"
 
@@ -111,7 +111,7 @@ def tag_in(namespace: str) -> str:
 
 
 def is_tenantless(key: str) -> bool:
-    """Whether this key of kvledger names no tenant. The seed of the records belongs to all tenants, so it does not count."""
+    """Whether this key of kvledger names no tenant. The seed of the request logs belongs to all tenants, so it does not count."""
     start, _, group, _ = key.rsplit("@", 3)
     return not tag_in(start) and group != f"g{SEED_GROUP}"
 

@@ -52,7 +52,7 @@ class Secret:
             hidden.append(digest.digest())
         return hidden
 
-    def record_key(self) -> bytes:
+    def request_log_key(self) -> bytes:
         """The key of the ids in `record_dir`."""
         return hashlib.blake2b(key=self._for_names, person=b"record", digest_size=32).digest()
 

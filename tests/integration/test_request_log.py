@@ -8,7 +8,7 @@ import pytest
 
 from kvledger.keys import is_note, parse_key
 from kvledger.scheduler.request_log import files, requests
-from kvledger.scheduler.request_log.files import RecordFiles
+from kvledger.scheduler.request_log.files import LogFiles
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
 from tests.support.limits import HANG_S
@@ -131,7 +131,7 @@ def test_the_records_of_all_starts_share_one_limit_and_other_files_stay(records,
     records.mkdir()
     (records / "requests-mine.jsonl").write_bytes(bytes(999))
     for start in range(3):
-        record = RecordFiles(records, f"{start:08}")
+        record = LogFiles(records, f"{start:08}")
         for _ in range(4):
             record.append(bytes(50))
             for path in records.iterdir():

@@ -12,7 +12,7 @@ from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe.meter import Meter
 from kvledger.runtime.faults import Faults
-from kvledger.scheduler.request_log.key import RecordKey
+from kvledger.scheduler.request_log.key import LogKey
 from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings
 from kvledger.watched_tier import WatchedTier
@@ -21,7 +21,7 @@ from tests.support.processes import wait_until
 
 
 def await_checks():
-    wait_until(lambda: all(thread.name != "kvledger-record-key" for thread in threading.enumerate()))
+    wait_until(lambda: all(thread.name != "kvledger-log-key" for thread in threading.enumerate()))
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def start(tmp_path, client):
         tiers = [WatchedTier(folder, settings, Faults("test"), Meter())] if folder else []
         for watched in tiers:
             watched.open()
-        key = RecordKey(settings, keys, memory, tiers, tmp_path / "records", itertools.count(step=100).__next__)
+        key = LogKey(settings, keys, memory, tiers, tmp_path / "records", itertools.count(step=100).__next__)
         if waits:
             await_checks()
         return key

@@ -14,7 +14,7 @@ from vllm.v1.request import Request
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.request_log import prefills
-from kvledger.scheduler.request_log.requests import RequestRecord
+from kvledger.scheduler.request_log.requests import RequestLog
 from kvledger.scheduler.request_state import RequestState
 from kvledger.scheduler.sources import Sources
 from kvledger_conformance.engine.compat import make_hasher
@@ -49,7 +49,7 @@ class RecordedFleet:
         described = prefills.Prefills(plan, SimpleNamespace(salt=lambda _: b""), lambda _: self._saved)
         context = make_context(plan=plan)
         context.faults = self.faults
-        return RequestRecord(self.directory, context, turns, None, described, lambda: key)
+        return RequestLog(self.directory, context, turns, None, described, lambda: key)
 
     def text(self, least, most=None):
         return self.chance.choices(range(1000, 150_000), k=self.chance.randint(least, most or least))

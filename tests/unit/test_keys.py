@@ -20,10 +20,10 @@ from kvledger.keys import (
     group_in,
     is_note,
     is_tenantless,
+    log_seed_key,
     mark,
     old_key,
     parse_key,
-    record_seed_key,
     tag_in,
     tenant_tag,
 )
@@ -253,7 +253,7 @@ def test_only_in_a_group_with_copies_do_shards_share_a_key(group, shards):
 
 def test_keys_that_name_no_block_have_the_usual_form_and_their_own_groups():
     absent = KeySpace(namespace="n").absent_key()
-    seed = record_seed_key("abc")
+    seed = log_seed_key("abc")
     assert absent == "kvl2@n@r0@g1004@" + "0" * 64
     assert seed == "kvl2@records@r0@g1005@03abc" + "0" * 59
     assert (group_in(absent), group_in(seed)) == (1004, 1005)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PROGRESS_EVERY_S = 3.0
 PICTURES = (".svg", ".png", ".pdf")
 NAMES = ("requests-*.jsonl*", "lookup_hashes_*.jsonl*")
-"""The files that count in a directory: records, and LMCache's lookup log."""
+"""The files that count in a directory: request logs, and LMCache's lookup log."""
 Plot = Annotated[
     Path | None, typer.Option(metavar="FILE", help="Also save a plot as SVG, PNG or PDF. Requires matplotlib.")
 ]

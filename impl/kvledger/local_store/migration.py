@@ -133,7 +133,7 @@ class _Migration:
         try:
             objects = bucket.objects()
         except (FileNotFoundError, ValueError):
-            self._counts["buckets without a usable record"] += 1
+            self._counts["buckets without usable metadata"] += 1
             bucket.delete()
             return
         except OSError as error:

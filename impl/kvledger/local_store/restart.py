@@ -38,9 +38,9 @@ def remember(directory: Path, settings: StoreSettings) -> None:
     """Write the settings of the running store."""
     if why_not_private(directory):
         return
-    record = {"network": _network(), "settings": dataclasses.asdict(settings)}
+    noted = {"network": _network(), "settings": dataclasses.asdict(settings)}
     try:
-        write_whole(_path(directory), json.dumps(record).encode())
+        write_whole(_path(directory), json.dumps(noted).encode())
     except OSError as error:
         logger.warning("the store will lose its settings in a crash, because %s: %s", directory, error.strerror)
 
@@ -48,10 +48,10 @@ def remember(directory: Path, settings: StoreSettings) -> None:
 def recall(directory: Path) -> StoreSettings | None:
     """The settings of a store that has not ended in order. None if there are none, or if the file is damaged."""
     try:
-        record = None if why_not_private(directory) else _parse(_path(directory).read_bytes())
+        noted = None if why_not_private(directory) else _parse(_path(directory).read_bytes())
     except OSError:
         return None
-    return record[1] if record is not None and record[0] == _network() else None
+    return noted[1] if noted is not None and noted[0] == _network() else None
 
 
 def forget(directory: Path) -> None:
@@ -67,8 +67,8 @@ def _path(directory: Path) -> Path:
 
 def _parse(content: bytes) -> tuple[str, StoreSettings] | None:
     try:
-        record = json.loads(content)
-        return record["network"], StoreSettings(**record["settings"])
+        noted = json.loads(content)
+        return noted["network"], StoreSettings(**noted["settings"])
     except (ValueError, TypeError, KeyError, RecursionError):
         return None
 

@@ -57,7 +57,7 @@ class Bucket:
         return self.folder / f"{self.number}.meta"
 
     def objects(self) -> list[StoredObject]:
-        """Raises ValueError if the record is damaged."""
+        """Raises ValueError if the metadata is damaged."""
         with self.meta_path.open("rb") as file:
             fields = list(_fields(file.read(_LONGEST_META)))
         names = [value for field, value in fields if field == _KEYS]
@@ -73,18 +73,18 @@ class Bucket:
                 raise ValueError(f"{self.data_path} is cut off")
             file.seek(stored.offset)
             if file.read(len(stored.name)) != stored.name:
-                raise ValueError(f"{self.data_path} does not have the object that its record names")
+                raise ValueError(f"{self.data_path} does not have the object that its metadata names")
             return file.read(stored.size)
 
     def delete(self) -> bool:
-        """False if the record was gone already. The record goes first, so a kill leaves no record without its bytes."""
-        had_record = True
+        """False if the metadata was gone already. The metadata goes first, so a kill leaves no metadata without its bytes."""
+        had_metadata = True
         try:
             self.meta_path.unlink()
         except FileNotFoundError:
-            had_record = False
+            had_metadata = False
         self.data_path.unlink(missing_ok=True)
-        return had_record
+        return had_metadata
 
 
 def buckets_in(folder: Path) -> list[Bucket]:

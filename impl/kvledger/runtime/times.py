@@ -90,7 +90,7 @@ START_TIMEOUT_S = 60.0
 MASTER_START_TIMEOUT_S = START_TIMEOUT_S / 3
 """For one try to start the master."""
 SCAN_TIMEOUT_S = 1800.0
-"""Mooncake's SSD tier reads the record of each object at its start, and the daemon cannot answer meanwhile."""
+"""Mooncake's SSD tier reads the metadata of each object at its start, and the daemon cannot answer meanwhile."""
 JOIN_TIMEOUT_S = 2 * START_TIMEOUT_S + 30.0
 """How long a process waits for the daemon's first answer. A whole start fits in, also a start by another process."""
 FLUSH_S = 10.0

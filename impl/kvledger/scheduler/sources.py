@@ -1,6 +1,6 @@
 """The account of a request's prefill: where its tokens came from, and why the rest was computed.
 
-The log of requests, the receipt and the record all read this account. Only the scheduler's thread writes it.
+The line of `log_requests`, the receipt and the request log all read this account. Only the scheduler's thread writes it.
 """
 
 from dataclasses import dataclass

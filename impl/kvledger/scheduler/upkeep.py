@@ -20,9 +20,9 @@ from kvledger.scheduler.lookup.hits import AcceptedLoad
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.request_log.facts import EngineFacts
-from kvledger.scheduler.request_log.key import RecordKey
+from kvledger.scheduler.request_log.key import LogKey
 from kvledger.scheduler.request_log.prefills import Prefills
-from kvledger.scheduler.request_log.requests import RequestRecord
+from kvledger.scheduler.request_log.requests import RequestLog
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.retention.requests import Retention
 from kvledger.scheduler.uses import Uses
@@ -88,19 +88,19 @@ class Upkeep:
                 self.superseder if saves_prompts else None
             )  # the prefill engine sees each turn of a decode engine
             self._uses = Uses(context.ledger, context.keys.form, superseder, has_keepers=bool(store.tiers))
-        self._record: RequestRecord | None = None
+        self._request_log: RequestLog | None = None
         if settings.record_dir is not None and plan.groups:
-            self._record = self._start_record(folder_path(settings.record_dir), store)
+            self._request_log = self._start_record(folder_path(settings.record_dir), store)
 
-    def _start_record(self, directory: Path, store: Store) -> RequestRecord:
+    def _start_record(self, directory: Path, store: Store) -> RequestLog:
         """Start the request log, which `kvledger explain` and `kvledger plan` read."""
         context = self._context
         disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
         facts = EngineFacts(context, self._client, store.read_space, disks)
         self._accounts.are_for_all = True
-        key = RecordKey(context.settings, context.keys, self._client, store.tiers, directory)
+        key = LogKey(context.settings, context.keys, self._client, store.tiers, directory)
         prefills = Prefills(context.plan, context.adapters, self._most_saved)
-        return RequestRecord(directory, context, self._turns, facts, prefills, key.current)
+        return RequestLog(directory, context, self._turns, facts, prefills, key.current)
 
     def arrived(self, state: RequestState) -> Sequence[bytes]:
         """Returns the blocks that the request wants to keep, and that the store may have lost."""
@@ -162,9 +162,9 @@ class Upkeep:
             with self._in_uses:
                 turn = self._turns.of(state.turn, request.num_computed_tokens)
                 self._uses.finished(turn, state.last_load, last_saves)
-        if self._record is not None:
+        if self._request_log is not None:
             with self._context.faults.contained("the record of requests"):
-                self._record.add(request, self._context.names.hashes(request), self._context.ledger.epoch, state)
+                self._request_log.add(request, self._context.names.hashes(request), self._context.ledger.epoch, state)
         with self._in_retention:
             self.retention.finished(state.kept_prefix)
         with self._in_accounts:
@@ -182,6 +182,6 @@ class Upkeep:
         return ()
 
     def close(self) -> None:
-        for part in (self.retention, self._record, self.superseder):
+        for part in (self.retention, self._request_log, self.superseder):
             if part is not None:
                 part.close()

@@ -88,7 +88,7 @@ class Analysis:
             yield from _not_in_store(request, prefill, owner, earlier, begin, prefix, detail)
 
     def _eviction_detail(self, request: Request, owner: Request) -> str:
-        """With write-back, no record tells whether the store ever had a block."""
+        """With write-back, no request log tells whether the store ever had a block."""
         facts = self._trace.facts.get(owner.engine)
         if facts is None or not facts.writes_back:
             return ""

@@ -10,7 +10,7 @@ import numpy as np
 
 from kvledger.analysis.misses.causes import NO_ANSWER, Cause, Incident, Incidents, Part
 from kvledger.analysis.misses.distances import Distances
-from kvledger.analysis.misses.matches import Prefix, Recorded
+from kvledger.analysis.misses.matches import LoggedRequest, Prefix
 from kvledger.analysis.misses.seen import Numbers
 from kvledger.scheduler.request_log.format import Facts
 
@@ -42,7 +42,7 @@ class IncidentFinder:
         """Three numbers for each: the span's first and last request, and the distance."""
         self._outages: list[Incident] = []
 
-    def add(self, one: Recorded, prefix: Prefix, parts: Sequence[Part]) -> None:
+    def add(self, one: LoggedRequest, prefix: Prefix, parts: Sequence[Part]) -> None:
         number, request, prefill = one
         self._admitted_ms[number] = request.at_ms + prefill.admitted_ms
         if prefill.reason != NO_ANSWER or not self._answered:

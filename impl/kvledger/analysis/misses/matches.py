@@ -18,7 +18,7 @@ LONGEST_GAP = 10 * MARK_EVERY
 """Text has hardly any longer gap between two marks. An image has."""
 
 
-class Recorded(NamedTuple):
+class LoggedRequest(NamedTuple):
     number: int
     request: Request
     prefill: Prefill
@@ -71,7 +71,7 @@ class Matcher:
         self._tokens = np.zeros(requests + 1, np.int64)
         self._with_answer = np.zeros(requests + 1, np.int64)
 
-    def match(self, batch: Sequence[Recorded]) -> Iterator[Match]:
+    def match(self, batch: Sequence[LoggedRequest]) -> Iterator[Match]:
         numbers = np.array([one.number for one in batch])
         self._tokens[numbers] = [one.request.tokens for one in batch]
         self._with_answer[numbers] = [one.request.tokens + one.request.output_tokens for one in batch]
@@ -89,7 +89,7 @@ class Matcher:
         for row, prefix in enumerate(prefixes):
             yield Match(prefix, texts.get(row), texts_elsewhere.get(row))
 
-    def _prefixes(self, batch: Sequence[Recorded], numbers: Numbers) -> list[Prefix]:
+    def _prefixes(self, batch: Sequence[LoggedRequest], numbers: Numbers) -> list[Prefix]:
         tokens = self._tokens[numbers]
         block_tokens = np.array([one.request.block_tokens for one in batch])
         fine_tokens = np.array([one.prefill.fine_tokens for one in batch])

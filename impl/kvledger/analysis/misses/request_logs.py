@@ -1,4 +1,4 @@
-"""Goes through all requests of some records."""
+"""Goes through all requests of some request logs."""
 
 from array import array
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from kvledger.analysis.misses.analysis import Analysis
 from kvledger.analysis.misses.groups import Groups
 from kvledger.analysis.misses.incidents import IncidentFinder
-from kvledger.analysis.misses.matches import Match, Matcher, Recorded
+from kvledger.analysis.misses.matches import LoggedRequest, Match, Matcher
 from kvledger.analysis.misses.tally import Period, Tallies, Tally
 from kvledger.analysis.sizing.trace import Progress, Trace
 from kvledger.scheduler.request_log.format import FINE_TOKENS
@@ -22,7 +22,7 @@ BATCH_BYTES = 1 << 18
 """Of ids and marks. The arrays of a larger batch would not stay in the processor's cache."""
 
 
-def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> Tallies:
+def tally_logs(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> Tallies:
     """Leaves out the requests without a `prefill`."""
     arrivals_ms = array("d", [0]) * (len(trace) + 1)
     tallies = Tallies(arrivals_ms=arrivals_ms, warnings=list(trace.warnings))
@@ -60,19 +60,19 @@ def tally_records(trace: Trace, progress: Progress, *, by_tenant: bool = False) 
     return tallies
 
 
-def _matches(trace: Trace, progress: Progress) -> Iterator[tuple[Recorded, Match]]:
+def _matches(trace: Trace, progress: Progress) -> Iterator[tuple[LoggedRequest, Match]]:
     matcher = Matcher(len(trace), trace.size)
     for batch in _batches(trace):
         progress("explaining", batch[0].number / len(trace))
         yield from zip(batch, matcher.match(batch), strict=True)
 
 
-def _batches(trace: Trace) -> Iterator[list[Recorded]]:
+def _batches(trace: Trace) -> Iterator[list[LoggedRequest]]:
     batch = []
     size = 0
     for number, request in enumerate(trace, 1):
         if (prefill := request.prefill) is not None:
-            batch.append(Recorded(number, request, prefill))
+            batch.append(LoggedRequest(number, request, prefill))
             size += len(request.ids) + len(prefill.fine_ids) + len(prefill.marks)
         if size >= BATCH_BYTES or len(batch) >= BATCH_REQUESTS:
             yield batch

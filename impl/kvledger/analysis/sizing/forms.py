@@ -1,4 +1,4 @@
-"""Turns a file of any known form into lines like those of a record. The file's first request tells the form."""
+"""Turns a file of any known form into lines like those of a request log. The file's first request tells the form."""
 
 import re
 from array import array
@@ -21,7 +21,7 @@ UNIT_NAMES = {
     TimeUnit.NS: "nanoseconds",
 }
 DAY_S = 86_400
-_RECORDING_ENGINE = re.compile("[0-9a-f]{8}")
+_LOGGING_ENGINE = re.compile("[0-9a-f]{8}")
 
 
 class _Chat(Line, kw_only=True, gc=False):
@@ -55,7 +55,7 @@ class TraceFile:
     ) -> None:
         self.path = path
         self.requests = 0
-        self.is_record = False
+        self.is_request_log = False
         self.has_times = True
         self._texts = texts(path, warn, advance)
         self._warn = warn
@@ -70,8 +70,8 @@ class TraceFile:
         fields = first.fields()
         source = chain([first], self._texts)
         has_hit = isinstance(fields.get("prefill"), dict) and "hit" in fields["prefill"]
-        if has_hit or _RECORDING_ENGINE.fullmatch(str(fields.get("engine"))):
-            self.is_record = True
+        if has_hit or _LOGGING_ENGINE.fullmatch(str(fields.get("engine"))):
+            self.is_request_log = True
             return self._in_ms((text.parse(Line, self._block_tokens) for text in source), TimeUnit.MS, has_dates=True)
         if "chunk_hashes" in fields:
             return self._in_ms(self._lookups(source), TimeUnit.S, has_dates=True)

@@ -37,7 +37,7 @@ _SAME_CACHE = re.compile(
     r"meta|nvidia|instruct|it|chat|base|thinking|exp|a\d+b|\d{4}|bf16|fp8|nvfp4|mxfp4|awq|gptq|int[48]"
 )
 """Words of a name that tell the publisher, the training, the active experts, the date or the weights' type."""
-_BY_HAND = "give --token-size and --state-size, or plan from a record_dir, whose records have the sizes"
+_BY_HAND = "give --token-size and --state-size, or plan from a record_dir, whose request logs have the sizes"
 
 
 class ModelError(KvledgerError, ValueError):

@@ -37,7 +37,7 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     ids: bytes
     """Of the full blocks that are stored, also those of the answer.
 
-    In a record, an id stands for the whole prompt up to its block. In other traces, it may stand for its block alone.
+    In a request log, an id stands for the whole prompt up to its block. In other traces, it may stand for its block alone.
     """
     prefill: Prefill | None = None
     session: str = ""
@@ -101,7 +101,7 @@ class Trace:
                 copies.add(file.path, len(times), data)
                 times.append(line.timestamp)
                 lengths.append(line.input_length)
-                if file.is_record:
+                if file.is_request_log:
                     keys[line.key] += 1
                 if line.facts is not None:
                     facts.append((line.timestamp, str(line.engine), line.facts))
@@ -161,8 +161,8 @@ def _key_warnings(keys: Counter[str]) -> Iterator[str]:
     if len(keys) > 1:
         ((_, most),) = keys.most_common(1)
         yield (
-            f"the request records' ids have {len(keys):,} different keys (the commonest in {most:,} of {keys.total():,} lines), "
-            f"{effect}; name only the records of one store, or give all engines the same secret_file and record again"
+            f"the request logs' ids have {len(keys):,} different keys (the commonest in {most:,} of {keys.total():,} lines), "
+            f"{effect}; name only the logs of one store, or give all engines the same secret_file and record again"
         )
 
 

@@ -14,7 +14,7 @@ from kvledger.cli.traces import Plot, check_plot, long_work, print_report, trace
 
 
 def explain(
-    records: Annotated[
+    logs: Annotated[
         list[Path],
         typer.Argument(metavar="RECORDS...", help="Request logs: files or directories written by record_dir."),
     ],
@@ -30,12 +30,12 @@ def explain(
 
     The exit code is 1 if a file cannot be read or the plot cannot be written, and 2 for an invalid argument.
     """
-    from kvledger.analysis.misses.request_logs import tally_records  # other commands start without NumPy
+    from kvledger.analysis.misses.request_logs import tally_logs  # other commands start without NumPy
 
     if plot is not None:
         check_plot(plot)
-    with told(), long_work() as progress, read_trace(trace_paths(records), progress=progress) as trace:
-        tallies = tally_records(trace, progress, by_tenant=by_tenant)
+    with told(), long_work() as progress, read_trace(trace_paths(logs), progress=progress) as trace:
+        tallies = tally_logs(trace, progress, by_tenant=by_tenant)
         if not tallies.whole.requests:
             tallies = simulate(trace, progress)
     report = make_report(tallies)

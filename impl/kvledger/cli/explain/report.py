@@ -44,7 +44,7 @@ class Incident:
     """Either `loss` or `outage`."""
     begin: int
     end: int
-    """Both are timestamps like those of the records."""
+    """Both are timestamps like those of the request logs."""
     tokens: int
     share: float
 
@@ -71,7 +71,7 @@ class Report(Split):
     seconds: float
     engines: int
     simulated: bool
-    """Whether the records lack the real hits."""
+    """Whether the request logs lack the real hits."""
     tenants: list[Tenant]
     groups: list[Split]
     """Requests with a shared prefix, if their client can avoid some prefill. The largest verdict comes first."""

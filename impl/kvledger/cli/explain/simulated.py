@@ -1,4 +1,4 @@
-"""Explains records of 0.6.0 and the traces of other programs. These have no hits, so `kvledger plan`'s simulation gives them."""
+"""Explains request logs of 0.6.0, and traces of other programs. These have no hits, so `kvledger plan`'s simulation gives them."""
 
 from kvledger.analysis.misses.causes import Cause
 from kvledger.analysis.misses.tally import Tallies

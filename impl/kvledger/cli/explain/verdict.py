@@ -19,7 +19,7 @@ FREQUENT = 10
 LARGE = 0.25
 MOSTLY = 0.75
 REORDERED_SHARE = 0.25
-"""A record lacks the marks of a hit, so it shows only some of the reorderings."""
+"""A request log lacks the marks of a hit, so it shows only some of the reorderings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

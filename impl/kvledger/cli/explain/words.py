@@ -147,12 +147,12 @@ def when(*times_ms: float, joint: str = "and") -> str:
     """Such as "2027-01-02 09:30:00.250 and 09:30:07.100 UTC". The date is repeated only if it differs."""
     try:
         moments = [datetime.fromtimestamp(ms / 1000, UTC).isoformat(" ", "milliseconds")[:23] for ms in times_ms]
-    except (ValueError, OverflowError, OSError):  # a record may have any number
+    except (ValueError, OverflowError, OSError):  # a request log may have any number
         return f" {joint} ".join(f"{ms:.0f}" for ms in times_ms) + " ms"
     first, *others = moments
     return f" {joint} ".join([first, *(moment.removeprefix(first[:11]) for moment in others)]) + " UTC"
 
 
 def printable(name: str) -> str:
-    """A name from a record must not control a terminal, or become a formula in a plot."""
+    """A name from a request log must not control a terminal, or become a formula in a plot."""
     return re.sub(r"[^\w .-]", "?", name[:32], flags=re.ASCII)

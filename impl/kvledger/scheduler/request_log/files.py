@@ -1,4 +1,4 @@
-"""Appends to an engine's files in `record_dir`, and keeps the records of all its engines within one limit."""
+"""Appends to an engine's files in `record_dir`, and keeps the logs of all its engines within one limit."""
 
 import contextlib
 import os
@@ -13,7 +13,7 @@ FILE_BYTES = 8 << 20
 _NAME = re.compile(r"requests-[0-9a-f]{8}-\d+\.jsonl")
 
 
-class RecordFiles:
+class LogFiles:
     """For one thread, which may hang as long as the disk does."""
 
     def __init__(self, directory: Path, engine: str) -> None:

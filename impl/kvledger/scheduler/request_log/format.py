@@ -1,4 +1,4 @@
-"""A line of a trace, as in Mooncake's FAST'25 release. Only kvledger's records have the fields with defaults."""
+"""A line of a trace, as in Mooncake's FAST'25 release. Only kvledger's logs have the fields with defaults."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -100,8 +100,8 @@ class Line(Struct, kw_only=True, omit_defaults=True, gc=False):
     engine: str | int = ""
     facts: Facts | None = None
     prefill: Prefill | None = None
-    """Records of 0.6.0 lack this."""
+    """Logs of 0.6.0 lack this."""
     key: str = ""
     """A fingerprint of the key of the ids. Lines with different keys have no id in common."""
     session_id: str | int = ""
-    """Equal in the turns of one conversation, if the trace says so. Records do not."""
+    """Equal in the turns of one conversation, if the trace says so. Logs do not."""

@@ -1,4 +1,4 @@
-"""Turns hashes and names into the ids of a record. Nobody can calculate an id without the record's key."""
+"""Turns hashes and names into the ids of a log. Nobody can calculate an id without the log's key."""
 
 import hashlib
 import hmac

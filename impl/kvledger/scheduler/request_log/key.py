@@ -1,4 +1,4 @@
-"""The key of a record's ids. The engines of a store agree on it, and a reader of the records cannot derive it.
+"""The key of a log's ids. The engines of a store agree on it, and a reader of the logs cannot derive it.
 
 With a secret, the key follows from that secret. Otherwise each engine draws a *seed*, and takes any older seed that it finds.
 So a new engine never changes the key of a running fleet, and engines that disagree converge.
@@ -25,7 +25,7 @@ from kvledger.watched_tier import WatchedTier
 logger = logging.getLogger(__name__)
 
 FIRST_WAIT_S = 3.0
-"""So long after the start, a record waits for the first answers. Otherwise its first lines would have a key of their own."""
+"""So long after the start, a log waits for the first answers. Otherwise its first lines would have a key of their own."""
 FAILURES_TO_WARN = 3
 """A full store refuses a put now and then."""
 
@@ -42,8 +42,8 @@ class _Visits:
     failures: int = 0
 
 
-class RecordKey:
-    """Each check has its own thread, so a place that hangs delays neither the record nor the other places."""
+class LogKey:
+    """Each check has its own thread, so a place that hangs delays neither the log nor the other places."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class RecordKey:
         record_dir: Path,
         clock: Callable[[], float] = real_time,
     ) -> None:
-        self._of_secret = keys.secrets[0].record_key() if keys.secrets else None
+        self._of_secret = keys.secrets[0].request_log_key() if keys.secrets else None
         self._clock = clock
         self._seed = new_seed()
         self._adopting = threading.Lock()
@@ -81,7 +81,7 @@ class RecordKey:
                 visits.next_at = now + visits.place.check_every_s
                 visits.seed = self._seed
                 with contextlib.suppress(RuntimeError):  # the process gets no more threads, or is ending
-                    visits.last = call_in_thread("kvledger-record-key", partial(self._check, visits))
+                    visits.last = call_in_thread("kvledger-log-key", partial(self._check, visits))
 
     def _check(self, visits: _Visits) -> None:
         place = visits.place
@@ -97,8 +97,8 @@ class RecordKey:
             if visits.failures == FAILURES_TO_WARN:
                 # The error's whole text may name a note, and so show the seed.
                 logger.warning(
-                    "kvledger: %s does not keep the key of record_dir (%s), so request records of other engines or starts "
-                    "may show no common prompts with this record; repair that, or give all engines one secret_file",
+                    "kvledger: %s does not keep the key of record_dir (%s), so request logs of other engines or starts "
+                    "may show no common prompts with this log; repair that, or give all engines one secret_file",
                     place.name,
                     getattr(error, "strerror", None) or type(error).__name__,
                 )

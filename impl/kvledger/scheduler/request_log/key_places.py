@@ -1,4 +1,4 @@
-"""The places where engines leave the seed of their records' key: the store's memory, the tiers, and a file of the user.
+"""The places where engines leave the seed of their logs' key: the store's memory, the tiers, and a file of the user.
 
 The scheduler's client only talks to the master, and cannot move bytes. So a store holds a seed in the names of empty objects:
 each start of the seed has a note, and a reader follows these notes digit by digit.
@@ -11,7 +11,7 @@ import time
 from itertools import compress, repeat
 from pathlib import Path
 
-from kvledger.keys import record_seed_key
+from kvledger.keys import log_seed_key
 from kvledger.local_store.daemon_socket import make_private
 from kvledger.local_store.known_folders import notes_directory
 from kvledger.local_store.own_files import own_file, write_whole
@@ -66,7 +66,7 @@ class _InNotes(Place):
     def _has(self, keys: list[str]) -> list[bool]: ...
 
     def _present(self, starts: list[str]) -> list[str]:
-        return list(compress(starts, self._has([record_seed_key(start) for start in starts])))
+        return list(compress(starts, self._has([log_seed_key(start) for start in starts])))
 
     def oldest(self, own: str) -> str:
         # An older seed leaves `own` at some position, with a smaller digit. Usually this one question finds nothing.
@@ -84,7 +84,7 @@ class _InNotes(Place):
 
 def _notes_of(seed: str) -> list[str]:
     """The longest start comes first, so that readers do not follow a seed that is half written."""
-    return [record_seed_key(seed[:length]) for length in range(SEED_DIGITS, 0, -1)]
+    return [log_seed_key(seed[:length]) for length in range(SEED_DIGITS, 0, -1)]
 
 
 class InMemory(_InNotes):

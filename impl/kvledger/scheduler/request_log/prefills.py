@@ -30,7 +30,7 @@ def tokens_with_kv(request: "Request") -> int:
 
 
 class Noted(Struct, gc=False):
-    """What the scheduler's thread hands to the record's thread."""
+    """What the scheduler's thread hands to the log's thread."""
 
     sources: Sources
     arrived_at: float
@@ -84,7 +84,7 @@ class Prefills:
         return None if difference is None else begin + difference
 
     def describe(self, noted: Sequence[Noted], ids: Ids) -> Iterator[Prefill]:
-        """For the record's thread."""
+        """For the log's thread."""
         self._forks_left = FORKS_PER_WRITE
         fine_ids = ids.of_blocks([one.fine_hashes for one in noted]).tobytes()
         all_marks = marks_of([one.windows for one in noted], ids)

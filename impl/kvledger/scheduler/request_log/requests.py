@@ -17,7 +17,7 @@ from kvledger.runtime.clock import real_time
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.conversations.turns import Turn, Turns
 from kvledger.scheduler.request_log.facts import EngineFacts
-from kvledger.scheduler.request_log.files import RecordFiles
+from kvledger.scheduler.request_log.files import LogFiles
 from kvledger.scheduler.request_log.format import BLOCK_TOKENS, Facts, Line
 from kvledger.scheduler.request_log.ids import HASH_BYTES, ID_BITS, Ids, joined
 from kvledger.scheduler.request_log.prefills import Noted, Prefills, tokens_with_kv
@@ -44,7 +44,7 @@ class _Finished(msgspec.Struct, gc=False):
     noted: Noted | None
 
 
-class RequestRecord:
+class RequestLog:
     """`current_key` gives the key that the engines share."""
 
     def __init__(
@@ -69,7 +69,7 @@ class RequestRecord:
         self._faults = context.faults
         self._engine = secrets.token_hex(4)
         self._chance = random.Random()  # vLLM seeds the global generator alike in all engines
-        self._files = RecordFiles(directory, self._engine)
+        self._files = LogFiles(directory, self._engine)
         is_short = plan.max_blocks_per_request * plan.order.tokens < SHORT_CONTEXT
         self._block_tokens = plan.hit_unit * (1 if is_short else math.ceil(BLOCK_TOKENS / plan.hit_unit))
         self._hashes_in_block = self._block_tokens // plan.hash_block_size
@@ -82,7 +82,7 @@ class RequestRecord:
         self._facts: Facts | None = None
         self._measure_at = 0.0
         self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="kvledger-record", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="kvledger-request-log", daemon=True)
         self._thread.start()
 
     # -- the scheduler's thread ------------------------------------------------
@@ -115,7 +115,7 @@ class RequestRecord:
         self._closed.set()
         self._thread.join(CLOSE_WAIT_S)
 
-    # -- the record's thread ---------------------------------------------------
+    # -- the log's thread ---------------------------------------------------
 
     def _run(self) -> None:
         is_last = False

@@ -6,7 +6,7 @@ import os
 from typing import NamedTuple
 
 MOST_BY_DEFAULT = 256 << 30
-"""Also for Mooncake's SSD tier. Its master keeps a record of each object, and its start reads a file for each object."""
+"""Also for Mooncake's SSD tier. Its master keeps metadata for each object, and its start reads a file for each object."""
 LEFT_FREE = 256 << 20
 """Of the file system, or a twentieth of a small one."""
 FULL = (errno.ENOSPC, errno.EDQUOT)

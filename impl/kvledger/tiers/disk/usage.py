@@ -12,7 +12,7 @@ OWN_BYTES = (SUBFOLDERS + 8) * PAGE
 """What the empty subfolders and the tier's own files take."""
 NAME_BYTES = 256
 """What a file takes in its subfolder."""
-_RECORD = struct.Struct(f"<{5 + 2 * SUBFOLDERS}q")
+_NUMBERS = struct.Struct(f"<{5 + 2 * SUBFOLDERS}q")
 
 Files = Sequence[tuple[int, int]]
 """The subfolder and the size of each file."""
@@ -41,7 +41,7 @@ class Usage:
 
     @classmethod
     def read(cls, file: int) -> "Usage":
-        numbers = _RECORD.unpack(os.pread(file, _RECORD.size, 0).ljust(_RECORD.size, b"\0"))
+        numbers = _NUMBERS.unpack(os.pread(file, _NUMBERS.size, 0).ljust(_NUMBERS.size, b"\0"))
         if min(numbers) < 0 or numbers[1] >= SUBFOLDERS or max(numbers) > 1 << 62:  # the file is damaged
             numbers = (0,) * len(numbers)
         given_limit, next_look, *counters = numbers[:-3]
@@ -49,7 +49,7 @@ class Usage:
 
     def write(self, file: int) -> None:
         last = self.written, self.oldest_ms, self.evicted_after_ms
-        os.pwrite(file, _RECORD.pack(self.given_limit, self.next_look, *self.sizes, *self.files, *last), 0)
+        os.pwrite(file, _NUMBERS.pack(self.given_limit, self.next_look, *self.sizes, *self.files, *last), 0)
 
     def count(self, files: Files, sign: int) -> None:
         for subfolder, size in files:

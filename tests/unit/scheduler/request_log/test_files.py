@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from kvledger.scheduler.request_log import files
-from kvledger.scheduler.request_log.files import RecordFiles
+from kvledger.scheduler.request_log.files import LogFiles
 
 
 @pytest.fixture
@@ -22,7 +22,7 @@ def directory(tmp_path):
 def record(directory, monkeypatch):
     monkeypatch.setattr(files, "FILE_BYTES", 10)
     monkeypatch.setattr(files, "MOST_BYTES", 30)
-    return RecordFiles(directory, "0123abcd")
+    return LogFiles(directory, "0123abcd")
 
 
 def contents(directory):

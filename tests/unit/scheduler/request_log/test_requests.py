@@ -14,7 +14,7 @@ from kvledger.analysis.sizing.reading import texts
 from kvledger.scheduler.request_log import requests
 from kvledger.scheduler.request_log.format import Facts, Line
 from kvledger.scheduler.request_log.prefills import Prefills
-from kvledger.scheduler.request_log.requests import RequestRecord
+from kvledger.scheduler.request_log.requests import RequestLog
 from kvledger.scheduler.request_state import RequestState
 from tests.support import plans
 from tests.support.clock import FakeClock
@@ -35,7 +35,7 @@ class Recorder:
         self.measure = mock.Mock(return_value=None)
         turns = SimpleNamespace(decoded=decoded, of=lambda state, _: state.request.num_prompt_tokens or None)
         prefills = Prefills(plan, context.adapters, lambda _: 0)
-        self.record = RequestRecord(directory, context, turns, self, prefills, lambda: key)
+        self.record = RequestLog(directory, context, turns, self, prefills, lambda: key)
         self.write = self.record._write
 
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvledger.cli.stored_files import Files
-from kvledger.keys import KeySpace, record_seed_key, tenant_tag
+from kvledger.keys import KeySpace, log_seed_key, tenant_tag
 from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Rows, Stored
@@ -76,7 +76,7 @@ def test_the_second_writer_of_the_list_keeps_the_first_list(default, named, monk
 
 
 def test_all_tenants_share_the_seed_of_the_records(default, named):
-    write(default, NEW, seed := record_seed_key("a"))
+    write(default, NEW, seed := log_seed_key("a"))
     assert named.has_each([seed]) == [True]
 
 
