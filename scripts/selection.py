@@ -41,7 +41,7 @@ FOLDERS = {
     "conformance": Folder(covers=("conformance/kvledger_conformance/",), uses=("tests/conformance/",)),
     "formal/model": Folder(covers=_MODEL_AND_TLC, uses=("impl/", "tests/formal/twins/", "docs/internals/protocol.md")),
     "formal/proof": Folder(("long", "no_second_run"), covers=(*_MODEL_AND_TLC, "conformance/proof/")),
-    "formal/recordings": Folder(("long",), covers=("spec/", "conformance/recordings/")),
+    "formal/event_traces": Folder(("long",), covers=("spec/", "conformance/event_traces/")),
     "formal/refinement": Folder(
         ("no_second_run",),
         covers=("spec/", "conformance/refinement/", "impl/kvledger/protocol/"),

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from conformance.recordings import check
+from conformance.event_traces import check
 from harness.cluster import Cluster, running_cluster
 from harness.faults import Fault
 from kvledger.local_store.attachment import running_local_store

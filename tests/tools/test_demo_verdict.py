@@ -184,7 +184,7 @@ def test_prompts_are_distinct_and_share_prefixes() -> None:
 
 
 def test_the_timeline_makes_its_folder(tmp_path: Path) -> None:
-    recording = Path(__file__).parents[2] / "conformance/recordings/accepted/resets.jsonl.gz"
+    recording = Path(__file__).parents[2] / "conformance/event_traces/accepted/resets.jsonl.gz"
     (tmp_path / "trace-1.jsonl").write_bytes(gzip.decompress(recording.read_bytes()))
     Driver(Plan(model="m"), tmp_path, tmp_path).timeline(tmp_path / "new" / "page.html")
     assert (tmp_path / "new" / "page.html").exists()

@@ -72,7 +72,7 @@ def clone(tmp_path: Path) -> Clone:
     ("line", "folder", "call", "pins"),
     [
         ("spec MC", "spec-venv", "model MC", TLC),
-        ("trace check FILE", "spec-venv", "recordings.check FILE", TLC),
+        ("trace check FILE", "spec-venv", "event_traces.check FILE", TLC),
         ("prove --solver z3", "prove-venv", "proof --solver z3", TLC + SOLVERS),
     ],
 )
@@ -177,7 +177,7 @@ def foreign_imports(files: list[Path], folders: tuple[Path, ...] = (ROOT, ROOT /
 
 
 @pytest.mark.parametrize(
-    ("files", "packages"), [("model/*.py", set()), ("recordings/check.py", set()), ("proof/*.py", {"z3", "cvc5"})]
+    ("files", "packages"), [("model/*.py", set()), ("event_traces/check.py", set()), ("proof/*.py", {"z3", "cvc5"})]
 )
 def test_the_checks_import_only_what_is_installed_for_them(files: str, packages: set[str]) -> None:
     sources = list((ROOT / "conformance").glob(files))

@@ -16,7 +16,7 @@ from rich.live import Live
 from rich.table import Table
 
 from kvledger import __version__
-from kvledger.cli import clearing, masters, recorded, stored, stored_files, timeline, unlisted
+from kvledger.cli import clearing, event_timeline, masters, stored, stored_files, timeline, unlisted
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told, wide_console
 from kvledger.cli.doctor import examine, examine_storage_node
 from kvledger.cli.explain.command import explain
@@ -411,9 +411,9 @@ def show(
     The exit code is 1 if FILE cannot be read, and 2 for an invalid argument. A broken rule does not affect the exit code.
     """
     with told():
-        line = timeline.read(file) if file.suffix == ".json" else recorded.read(file)
+        line = timeline.read(file) if file.suffix == ".json" else event_timeline.read(file)
         if verdicts:
-            recorded.judge(line, file, verdicts)
+            event_timeline.judge(line, file, verdicts)
     output = output or Path(f"{file.name.split('.')[0]}.html")
     try:
         output.write_text(line.page(), encoding="utf-8")

@@ -1,6 +1,6 @@
 """A timeline: who holds which block from event to event. One form for all who know it, and the page that draws it.
 
-Those who know: `recorded.py` reads recordings of engines; the conformance suite and the model's runner write what they find
+Those who know: `event_timeline.py` reads recordings of engines; the conformance suite and the model's runner write what they find
 as JSON, in the form that `from_json` takes.
 """
 

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from vllm.v1.request import RequestStatus
 
-from conformance.recordings import check
+from conformance.event_traces import check
 from conformance.refinement import predicates
-from kvledger.cli import recorded
+from kvledger.cli import event_timeline
 from kvledger.observe import trace
 from kvledger_conformance.engine.compat import STATE, Shape
 from kvledger_conformance.properties import Violation
@@ -190,4 +190,4 @@ def test_the_model_accepts_the_recording_unless_the_request_gets_a_target_again(
     verdicts = check.check_all([path, wrong])
 
     assert [(v.accepted, v.broken, v.open_jobs) for v in verdicts] == [(True, (), 0), (False, ("PinnedNotFreed",), 0)]
-    assert ["Not safe" in str(recorded.read(one)) for one in (path, wrong)] == [False, True]
+    assert ["Not safe" in str(event_timeline.read(one)) for one in (path, wrong)] == [False, True]

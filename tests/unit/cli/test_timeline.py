@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from kvledger.cli import recorded
+from kvledger.cli import event_timeline
 from kvledger.cli.app import app
 from kvledger.cli.timeline import Held, Timeline, from_json, read
 from kvledger.errors import NotATraceError
 from tests.support.programs import program
 
-RECORDING = Path(__file__).parents[3] / "conformance" / "recordings" / "rejected" / "early-release.jsonl.gz"
+RECORDING = Path(__file__).parents[3] / "conformance" / "event_traces" / "rejected" / "early-release.jsonl.gz"
 A, B = ("owned", "block 1", "A"), ("owned", "block 1", "B")
 
 
@@ -69,7 +69,11 @@ def browse(page: Path, folder: Path) -> tuple[str, list[str]]:
 
 def test_a_browser_draws_the_page_without_a_complaint(tmp_path):
     page, line = tmp_path / "page.html", from_json(written(("<b>one</b>.", [A]), ("two.", [A, B])))
-    for shown, spans in ((line, 2), (recorded.read(RECORDING), 350), (Timeline("an engine that did nothing", ""), 0)):
+    for shown, spans in (
+        (line, 2),
+        (event_timeline.read(RECORDING), 350),
+        (Timeline("an engine that did nothing", ""), 0),
+    ):
         page.write_text(shown.page())
         document, console = browse(page, tmp_path / "profile")
         assert console == []

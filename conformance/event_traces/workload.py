@@ -10,7 +10,7 @@ import time
 from collections import deque
 from typing import Any
 
-from conformance.recordings.scenarios import by_name
+from conformance.event_traces.scenarios import by_name
 from harness.engine import IDLE_BOUND_S, Run
 from harness.plan import BLOCK_SIZE
 from harness.progress import Progress

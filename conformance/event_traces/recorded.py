@@ -4,7 +4,7 @@
 from collections import Counter
 from collections.abc import Iterable
 
-from conformance.recordings.recording import Event
+from conformance.event_traces.trace_file import Event
 
 STORE_RESULTS = {
     "REFUSED": "refused",

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from conformance.recordings.recording import Event
-from tests.formal.recordings.known import Known, first
+from conformance.event_traces.trace_file import Event
+from tests.formal.event_traces.known import Known, first
 
 Events = list[Event]
 NAME = "0123456789abcdef"  # of no block

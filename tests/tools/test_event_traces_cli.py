@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from conformance.recordings import record, recorded
-from conformance.recordings.check import Verdict
-from conformance.recordings.faulty import scripted
-from conformance.recordings.recording import Event
-from conformance.recordings.scenarios import SCENARIOS, StoreFault, by_name
+from conformance.event_traces import record, recorded
+from conformance.event_traces.check import Verdict
+from conformance.event_traces.faulty import scripted
+from conformance.event_traces.scenarios import SCENARIOS, StoreFault, by_name
+from conformance.event_traces.trace_file import Event
 
 
 def refusal(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from conformance.recordings.recording import Event, Module, Recording, read
-from conformance.recordings.rules import RULES
+from conformance.event_traces.rules import RULES
+from conformance.event_traces.trace_file import Event, Module, Recording, read
 from conformance.tla import tlc, value
 from kvledger.errors import NotATraceError
 

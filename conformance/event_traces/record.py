@@ -14,10 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from conformance.recordings import recorded, workload
-from conformance.recordings.check import Verdict, check_all
-from conformance.recordings.recording import read
-from conformance.recordings.scenarios import FAULTS_OF, SCENARIOS, Scenario, by_name
+from conformance.event_traces import recorded, workload
+from conformance.event_traces.check import Verdict, check_all
+from conformance.event_traces.scenarios import FAULTS_OF, SCENARIOS, Scenario, by_name
+from conformance.event_traces.trace_file import read
 from harness.children import Event, run_module
 from harness.command import aligned, run_command, say
 from harness.engine import Order
@@ -58,7 +58,7 @@ def plan_for(scenario: Scenario, model: Path, trace_dir: Path) -> Plan:
         model=str(model),
         tensor_parallel=scenario.tensor_parallel,
         pool_blocks=scenario.pool_blocks,
-        connector="conformance.recordings.faulty:FaultyConnector" if scenario.faults else scenario.connector,
+        connector="conformance.event_traces.faulty:FaultyConnector" if scenario.faults else scenario.connector,
         store_delay_ms=scenario.store_delay_ms,
         transfer_mode=scenario.transfer_mode,
         trace_dir=str(trace_dir),

@@ -1,6 +1,6 @@
 """Trace validation: recordings of real engines are accepted by TLC; each corruption is rejected, at its event, by the named rule.
 
-`conformance/recordings/` holds recordings made by `./dev trace run DIR --all`: real vLLM, real Mooncake.
+`conformance/event_traces/` holds recordings made by `./dev trace run DIR --all`: real vLLM, real Mooncake.
 """
 
 import gzip
@@ -12,21 +12,21 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from conformance.recordings import check, recorded, recording, rules
-from conformance.recordings.scenarios import by_name
+from conformance.event_traces import check, recorded, rules, trace_file
+from conformance.event_traces.scenarios import by_name
 from kvledger.cli.app import app
 from kvledger.errors import NotATraceError
-from tests.formal.recordings.corruptions import CORRUPTIONS, Events
+from tests.formal.event_traces.corruptions import CORRUPTIONS, Events
 
 ROOT = Path(__file__).resolve().parents[3]
-TRACES = ROOT / "conformance" / "recordings" / "accepted"
+TRACES = ROOT / "conformance" / "event_traces" / "accepted"
 
 RECORDINGS = sorted(path.name.removesuffix(".jsonl.gz") for path in TRACES.glob("*.jsonl.gz"))
 AFTER = 3  # events that a corrupted recording keeps after the corruption: it must be rejected before them
 
 
 def load(name: str) -> Events:
-    found = recording.read(TRACES / f"{name}.jsonl.gz")
+    found = trace_file.read(TRACES / f"{name}.jsonl.gz")
     return [found.header, *found.events]
 
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from conformance.recordings.recording import Event
+from conformance.event_traces.trace_file import Event
 
 
 @dataclass

@@ -3,7 +3,7 @@
 import os
 from functools import partial
 
-from conformance.recordings.scenarios import FAULTS_OF, MANY_CALLS, Scenario, by_name
+from conformance.event_traces.scenarios import FAULTS_OF, MANY_CALLS, Scenario, by_name
 from harness.faults import Fault
 from harness.faulty_connector import LostReplyError, connect_slow_store
 from kvledger.assembly import Parts

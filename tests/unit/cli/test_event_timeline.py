@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.cli import recorded
+from kvledger.cli import event_timeline
 from kvledger.cli.timeline import Held, Timeline
 from kvledger.errors import NotATraceError
 
-RECORDINGS = Path(__file__).parents[3] / "conformance" / "recordings"
+RECORDINGS = Path(__file__).parents[3] / "conformance" / "event_traces"
 EARLY = RECORDINGS / "rejected" / "early-release.jsonl.gz"
 
 
@@ -21,7 +21,7 @@ def spans(line: Timeline, row: str) -> set[tuple[Held, int, int]]:
 @pytest.fixture(scope="module")
 def early() -> Timeline:
     """A real engine whose connector gave its references back at once: vLLM #52360."""
-    return recorded.read(EARLY)
+    return event_timeline.read(EARLY)
 
 
 def test_a_block_has_its_owners_pins_and_reads_for_as_long_as_the_recording_says(early):
@@ -34,7 +34,7 @@ def test_a_block_has_its_owners_pins_and_reads_for_as_long_as_the_recording_says
 
 
 def test_a_rule_is_broken_where_tlc_says_so(early):
-    """TLC rejects this recording at its 19th event (conformance/recordings/README.md)."""
+    """TLC rejects this recording at its 19th event (conformance/event_traces/README.md)."""
     number, said = next(iter(early.broken.items()))
     assert number + 1 == 19
     assert "blocks 15–18 still in use by job 6 of r3" in said
@@ -43,7 +43,7 @@ def test_a_rule_is_broken_where_tlc_says_so(early):
 
 @pytest.mark.parametrize("path", sorted((RECORDINGS / "accepted").iterdir()), ids=lambda path: path.name)
 def test_what_tlc_accepts_breaks_nothing_and_leaves_nothing_held(path):
-    line = recorded.read(path)
+    line = event_timeline.read(path)
     assert line.broken == {}
     assert {held.what for held, _, _ in line.spans} == {"owned", "pinned", "reads", "writes"}
     assert not any(end > len(line.steps) for _, _, end in line.spans)
@@ -66,7 +66,7 @@ def test_a_staged_store_reads_a_block_until_it_is_copied_on_each_rank(tmp_path):
     copied: list[dict[str, object]] = [{"action": "ApplyCopied", "job": 1, "rank": rank} for rank in (1, 0)]
     release = {"action": "Release", "job": 1, "blocks": [4]}
     report = {"action": "ApplyReport", "job": 1, "rank": 0, "result": "REFUSED", "bad": [0]}
-    line = recorded.read(write(tmp_path / "staged.jsonl", STORE, *copied, release, report))
+    line = event_timeline.read(write(tmp_path / "staged.jsonl", STORE, *copied, release, report))
     assert {
         (Held("reads", "block 4", "a", "job 1", 0), 1, 3),
         (Held("reads", "block 4", "a", "job 1", 1), 1, 2),
@@ -77,15 +77,15 @@ def test_a_staged_store_reads_a_block_until_it_is_copied_on_each_rank(tmp_path):
 
 
 def test_a_block_may_be_shared_under_its_hash_while_it_is_read(tmp_path):
-    shared = recorded.read(write(tmp_path / "shared.jsonl", STORE, {**BEGIN, "hashes": ["x"]}))
+    shared = event_timeline.read(write(tmp_path / "shared.jsonl", STORE, {**BEGIN, "hashes": ["x"]}))
     assert shared.broken == {}
-    taken = recorded.read(write(tmp_path / "taken.jsonl", STORE, {**BEGIN, "hashes": ["y"]}))
+    taken = event_timeline.read(write(tmp_path / "taken.jsonl", STORE, {**BEGIN, "hashes": ["y"]}))
     assert list(taken.broken) == [1]
 
 
 def test_blocks_that_a_window_has_slid_out_of_are_nobodys(tmp_path):
     slid = {**BEGIN, "table": [0, 0, 4], "hashes": ["x", "y", "z"]}
-    assert recorded.read(write(tmp_path / "slid.jsonl", slid))
+    assert event_timeline.read(write(tmp_path / "slid.jsonl", slid))
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,7 @@ def test_blocks_that_a_window_has_slid_out_of_are_nobodys(tmp_path):
 )
 def test_an_event_of_another_form_is_named(tmp_path, event):
     with pytest.raises(NotATraceError) as error:
-        recorded.read(write(tmp_path / "odd.jsonl", event))
+        event_timeline.read(write(tmp_path / "odd.jsonl", event))
     assert "event 1 " in error.value.what
 
 
@@ -107,26 +107,26 @@ def test_a_header_without_its_fields_is_refused(tmp_path):
     path = tmp_path / "odd.jsonl"
     path.write_text('{"seq":0,"action":"Header","version":2}\n')
     with pytest.raises(NotATraceError, match="block_size, blocks, ranks"):
-        recorded.read(path)
+        event_timeline.read(path)
 
 
 def test_of_a_recording_that_is_too_long_for_a_page_the_first_events_are_drawn(tmp_path, monkeypatch):
-    monkeypatch.setattr(recorded, "MOST", 2)
+    monkeypatch.setattr(event_timeline, "MOST", 2)
     path, verdicts = write(tmp_path / "a long one.jsonl", STORE, STORE, STORE), tmp_path / "verdicts.json"
-    line = recorded.read(path)
+    line = event_timeline.read(path)
     assert len(line.steps) == 2
     assert "the first of 3" in line.about
     row = {"file": path.name, "accepted": False, "at": 2, "broken": ["OwedFirst"]}
     verdicts.write_text(json.dumps({"traces": [row]}))
-    recorded.judge(line, path, verdicts)
+    event_timeline.judge(line, path, verdicts)
     assert "event 3" in line.broken[1]
 
 
 def test_tlcs_verdict_is_put_where_it_was_given(tmp_path):
-    line, verdicts = recorded.read(EARLY), tmp_path / "verdicts.json"
+    line, verdicts = event_timeline.read(EARLY), tmp_path / "verdicts.json"
     row = {"file": f"traces/{EARLY.name}", "accepted": False, "at": 3, "broken": ["OwedFirst"]}
     verdicts.write_text(json.dumps({"traces": [row]}))
-    recorded.judge(line, EARLY, verdicts)
+    event_timeline.judge(line, EARLY, verdicts)
     assert "OwedFirst" in line.broken[3]
     with pytest.raises(NotATraceError, match=r"no verdict on other\.jsonl"):
-        recorded.judge(line, Path("other.jsonl"), verdicts)
+        event_timeline.judge(line, Path("other.jsonl"), verdicts)
