@@ -1,4 +1,4 @@
-"""What the demo, the tests, the recordings and the benchmarks share. It imports none of them, and is not in the wheel.
+"""What the demo, the tests, the traces and the benchmarks share. It imports none of them, and is not in the wheel.
 
 - `cluster` starts a Mooncake master and memory owners.
 - `children.run_module` runs an engine in a child process, whose main function is `progress.child_main`.

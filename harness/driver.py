@@ -58,10 +58,10 @@ class Driver:
         """Who held which block when, in the cold engine: the first that recorded."""
         from kvledger.cli import event_timeline
 
-        recordings = sorted(Path(self.plan.trace_dir or self.folder).glob("trace-*.jsonl"), key=os.path.getctime)
-        if recordings:
+        traces = sorted(Path(self.plan.trace_dir or self.folder).glob("trace-*.jsonl"), key=os.path.getctime)
+        if traces:
             page.parent.mkdir(parents=True, exist_ok=True)
-            page.write_text(event_timeline.read(recordings[0]).page())
+            page.write_text(event_timeline.read(traces[0]).page())
             self.tell("timeline", f"who held which block when, in the cold engine: {page}")
 
     def tell(self, phase: str, text: str) -> None:

@@ -1,4 +1,4 @@
-"""A store client with faults put in on purpose: delays for the demo, scripted failures for recordings and tests.
+"""A store client with faults put in on purpose: delays for the demo, scripted failures for traces and tests.
 
 A wrapper around a real client or a `MemoryStore`, never a store of its own. Deterministic (faults are found by operation
 and call number, or by key; nothing is random); without a matching fault a call reaches the wrapped client unchanged; every

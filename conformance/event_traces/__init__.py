@@ -1,1 +1,1 @@
-"""Did a real run obey? Recordings of real engines, and TLC's verdict on them."""
+"""Did a real run obey? Event traces of real engines, and TLC's verdict on them."""

@@ -1,9 +1,9 @@
-"""Lets TLC decide whether recordings of real engine runs (`trace_dir`) are behaviours of the model's scheduler side.
+"""Lets TLC decide whether traces of real engine runs (`trace_dir`) are behaviours of the model's scheduler side.
 
     ./dev trace check FILE…  [--json FILE]
 
 On rejection: the event, the rules it broke, and what the model would have allowed there. FILE may be gzipped.
-Exit code 0: all accepted; 1: some rejected; 2: not a recording.
+Exit code 0: all accepted; 1: some rejected; 2: not a trace.
 """
 
 import argparse
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.event_traces.rules import RULES
-from conformance.event_traces.trace_file import Event, Module, Recording, read
+from conformance.event_traces.trace_file import Event, EventTrace, Module, read
 from conformance.tla import tlc, value
 from kvledger.errors import NotATraceError
 
@@ -43,7 +43,7 @@ SAID = re.compile(r'^"(<<\\"(?:ACCEPTED|REJECTED)\\", .*>>)"\s*$', flags=re.MULT
 
 @dataclass
 class Verdict:
-    """What TLC said about one recording. `at` counts events from 0, the header left out."""
+    """What TLC said about one trace. `at` counts events from 0, the header left out."""
 
     path: Path
     events: int
@@ -53,7 +53,7 @@ class Verdict:
     broken: tuple[str, ...] = ()
     allowed: tuple[str, ...] = ()
     open_jobs: int = 0
-    """Jobs that no rank's last report had settled when the recording ended."""
+    """Jobs that no rank's last report had settled when the trace ended."""
 
     def story(self) -> str:
         """For people."""
@@ -68,43 +68,43 @@ class Verdict:
 
 
 def check_all(paths: Sequence[Path], *, timeout_s: float = 600.0) -> list[Verdict]:
-    """Recordings in the order given; one run of TLC for all whose engines had the same ranks, pool and budget.
+    """Event traces in the order given; one run of TLC for all whose engines had the same ranks, pool and budget.
 
     Raises:
         NotATraceError: see `read`.
         RuntimeError: TLC itself failed; its output is in the message.
     """
-    groups: dict[tuple[int, ...], list[Recording]] = defaultdict(list)
-    for recording in map(read, paths):
-        groups[tuple(recording.header[k] for k in CONSTANTS)].append(recording)
+    groups: dict[tuple[int, ...], list[EventTrace]] = defaultdict(list)
+    for trace in map(read, paths):
+        groups[tuple(trace.header[k] for k in CONSTANTS)].append(trace)
     found = {verdict.path: verdict for group in groups.values() for verdict in _verdicts(group, timeout_s)}
     return [found[path] for path in paths]
 
 
-def _verdicts(recordings: Sequence[Recording], timeout_s: float) -> list[Verdict]:
-    module = Module(recordings)
+def _verdicts(traces: Sequence[EventTrace], timeout_s: float) -> list[Verdict]:
+    module = Module(traces)
     output = _tlc(module.text(), timeout_s)
     said = {}
     for line in SAID.findall(output):
         what, number, *rest = value.parse(line.replace('\\"', '"'))
         said[number] = (what, *rest)
-    if sorted(said) != list(range(1, len(recordings) + 1)):
-        raise RuntimeError(f"TLC gave {len(said)} verdicts on {len(recordings)} recordings:\n{output[-3000:]}")
-    return [_verdict(recording, module, said[i]) for i, recording in enumerate(recordings, 1)]
+    if sorted(said) != list(range(1, len(traces) + 1)):
+        raise RuntimeError(f"TLC gave {len(said)} verdicts on {len(traces)} traces:\n{output[-3000:]}")
+    return [_verdict(trace, module, said[i]) for i, trace in enumerate(traces, 1)]
 
 
-def _verdict(recording: Recording, module: Module, said: tuple[Any, ...]) -> Verdict:
-    count = len(recording.events)
+def _verdict(trace: EventTrace, module: Module, said: tuple[Any, ...]) -> Verdict:
+    count = len(trace.events)
     if said[0] == "ACCEPTED":
-        return Verdict(recording.path, count, accepted=True, open_jobs=len(said[1]))
+        return Verdict(trace.path, count, accepted=True, open_jobs=len(said[1]))
     _, line, broken, allowed = said
-    event = recording.events[line - 1]
+    event = trace.events[line - 1]
     told = tuple(_allowed(event, allowed, module))
-    return Verdict(recording.path, count, False, line - 1, event, tuple(sorted(broken)), told)
+    return Verdict(trace.path, count, False, line - 1, event, tuple(sorted(broken)), told)
 
 
 def _allowed(event: Event, allowed: dict[str, Any], module: Module) -> Iterable[str]:
-    """What the model would have taken instead of this event, in the recording's own names."""
+    """What the model would have taken instead of this event, in the trace's own names."""
     names = {n: name for name, n in module.requests.items()}
     hashes = {n: name for name, n in module.hashes.items()}
     for owed in allowed["owes"][:1]:
@@ -128,7 +128,7 @@ def _allowed(event: Event, allowed: dict[str, Any], module: Module) -> Iterable[
 
 
 def _tlc(data: str, timeout_s: float) -> str:
-    with tempfile.TemporaryDirectory(prefix="kvledger-recording-") as folder:
+    with tempfile.TemporaryDirectory(prefix="kvledger-trace-") as folder:
         scratch = Path(folder)
         (scratch / "TraceData.tla").write_text(data, encoding="utf-8")
         output, code = tlc.launch(

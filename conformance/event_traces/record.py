@@ -1,4 +1,4 @@
-"""Makes the recordings of `scenarios` with real engines and checks them: `./dev trace run --help`."""
+"""Makes the traces of `scenarios` with real engines and checks them: `./dev trace run --help`."""
 
 import argparse
 import dataclasses
@@ -35,11 +35,11 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./dev trace run",
         description="Record real vLLM engines with kvledger and a real Mooncake store under preemption storms, aborts, "
-        "slow and failing stores, resets; then let TLC check every recording.",
-        epilog="recordings:\n" + "".join(f"  {s.name:<23} {s.about}\n" for s in SCENARIOS) + "\n" + EXAMPLE,
+        "slow and failing stores, resets; then let TLC check every trace.",
+        epilog="traces:\n" + "".join(f"  {s.name:<23} {s.about}\n" for s in SCENARIOS) + "\n" + EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("folder", type=Path, metavar="DIR", help="recordings, logs and recordings.json go there")
+    parser.add_argument("folder", type=Path, metavar="DIR", help="traces, logs and traces.json go there")
     parser.add_argument("--all", action="store_true", help="the whole set, a minute each")
     parser.add_argument("--only", metavar="NAMES", help="these of the set, separated by commas")
     options = parser.parse_args(arguments)
@@ -49,7 +49,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     options.names = options.only.split(",") if options.only else [s.name for s in SCENARIOS]
     for name in options.names:
         if name not in known:
-            parser.error(f"no recording is called {name!r}; --help lists them")
+            parser.error(f"no trace is called {name!r}; --help lists them")
     return options
 
 
@@ -98,9 +98,9 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
 
 
 def happened(path: Path, values: dict[str, Any]) -> Counter[str]:
-    """Counts from the recording itself, and of what only the workload or the connector can know."""
-    recording = read(path)
-    seen = recorded.facts([recording.header, *recording.events]) + Counter(values["counts"])
+    """Counts from the trace itself, and of what only the workload or the connector can know."""
+    trace = read(path)
+    seen = recorded.facts([trace.header, *trace.events]) + Counter(values["counts"])
     seen["given_up"] = values["snapshot"]["declined"]["attempts"]
     seen["left_pinned"] = values["snapshot"]["blocks_pinned"]
     return seen
@@ -116,7 +116,7 @@ def judged(scenario: Scenario, said: Verdict) -> tuple[str, bool]:
 
 
 def table(rows: Sequence[dict[str, Any]]) -> str:
-    lines = [("recording", "ranks", "events", "verdict", "seconds", "in it")]
+    lines = [("trace", "ranks", "events", "verdict", "seconds", "in it")]
     for row in rows:
         what = ", ".join(f"{row['happened'][name]} {name.replace('_', ' ')}" for name in row["shown"])
         lines.append(
@@ -126,7 +126,7 @@ def table(rows: Sequence[dict[str, Any]]) -> str:
 
 
 def row_of(scenario: Scenario, folder: Path) -> dict[str, Any]:
-    """Make one recording in the folder; returns its row of the table."""
+    """Make one trace in the folder; returns its row of the table."""
     started = time.monotonic()
     target, log = folder / f"{scenario.name}.jsonl", folder / f"{scenario.name}.log"
     say(f"recording {scenario.name}: {scenario.about}")
@@ -157,7 +157,7 @@ def main(names: Sequence[str], folder: Path) -> bool:
         row["verdict"], row["right"] = judged(by_name(row["name"]), verdict)
         if not verdict.accepted:
             print(verdict.story(), flush=True)
-    (folder / "recordings.json").write_text(json.dumps({"recordings": rows, "check_s": check_s}, indent=2) + "\n")
+    (folder / "traces.json").write_text(json.dumps({"traces": rows, "check_s": check_s}, indent=2) + "\n")
     print(f"{table(rows)}\n\nTLC: {check_s:.0f} s for all of them")
     for row in rows:
         if row["missing"]:

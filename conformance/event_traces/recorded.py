@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - methods have the names of the events
-"""What happened in a recording, counted from its events: so that a scenario can say what must be in it."""
+"""What happened in a trace, counted from its events: so that a scenario can say what must be in it."""
 
 from collections import Counter
 from collections.abc import Iterable

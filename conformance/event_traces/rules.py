@@ -1,4 +1,4 @@
-"""What each rule of `Trace.tla` says, for the person whose recording broke it: `rules.toml`."""
+"""What each rule of `Trace.tla` says, for the person whose trace broke it: `rules.toml`."""
 
 import tomllib
 from pathlib import Path

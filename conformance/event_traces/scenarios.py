@@ -1,8 +1,8 @@
-"""The set of recordings that ``./dev trace run DIR --all`` makes: real engines under every kind of trouble, told in
+"""The set of traces that ``./dev trace run DIR --all`` makes: real engines under every kind of trouble, told in
 ``scenarios.toml``.
 
 Only the protocol's events matter here, so the model is tiny and its weights are random; engine, store and connector
-are the real ones. Each scenario says what its recording must contain: one in which nothing happened proves nothing.
+are the real ones. Each scenario says what its trace must contain: one in which nothing happened proves nothing.
 """
 
 import dataclasses
@@ -29,7 +29,7 @@ class StoreFault:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scenario:
-    """One recording: one engine process. Prompts share ``documents`` prefixes; each wave serves all of them again,
+    """One trace: one engine process. Prompts share ``documents`` prefixes; each wave serves all of them again,
     after vLLM's own prefix cache has been emptied."""
 
     name: str
@@ -53,7 +53,7 @@ class Scenario:
     extra: dict[str, Any] = dataclasses.field(default_factory=dict)
     faults: tuple[StoreFault, ...] = ()
     connector: str | None = None  # module:class of another connector than kvledger's own
-    rejected_by: str | None = None  # negative controls: the rule that the recording must break
+    rejected_by: str | None = None  # negative controls: the rule that the trace must break
 
 
 def _tuples(told: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Recordings (`trace_dir`) as files, and as the TLA+ module `TraceData` that `Trace.tla` walks."""
+"""Event traces (`trace_dir`) as files, and as the TLA+ module `TraceData` that `Trace.tla` walks."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -28,7 +28,7 @@ Event = dict[str, Any]
 
 
 @dataclass(frozen=True)
-class Recording:
+class EventTrace:
     """One engine process."""
 
     path: Path
@@ -36,8 +36,8 @@ class Recording:
     events: list[Event]
 
 
-def read(path: Path) -> Recording:
-    """A recording, plain or gzipped.
+def read(path: Path) -> EventTrace:
+    """A trace, plain or gzipped.
 
     Raises:
         NotATraceError: see `trace.read`; or a field is missing.
@@ -47,24 +47,24 @@ def read(path: Path) -> Recording:
         missing = set(FIELDS.get(event["action"], ())) - event.keys() - DEFAULTS.keys()
         if missing:
             raise NotATraceError(path, f"event {event['seq']} ({event['action']}) lacks {sorted(missing)}")
-    return Recording(path, header, events)
+    return EventTrace(path, header, events)
 
 
 @dataclass
 class Module:
-    """The generated module of recordings that share their constants; requests and hashes become small numbers."""
+    """The generated module of traces that share their constants; requests and hashes become small numbers."""
 
-    recordings: Sequence[Recording]
+    traces: Sequence[EventTrace]
     requests: dict[str, int] = field(default_factory=dict)
     hashes: dict[str, str] = field(default_factory=dict)
     events: dict[str, int] = field(default_factory=dict)
 
     def text(self) -> str:
-        traces = [[self._number(e) for e in r.events] for r in self.recordings]
-        every = [e for r in self.recordings for e in r.events]
-        header = self.recordings[0].header
+        traces = [[self._number(e) for e in r.events] for r in self.traces]
+        every = [e for r in self.traces for e in r.events]
+        header = self.traces[0].header
         emitted = [
-            sum(e.get("job") is not None for e in r.events if e["action"].startswith("Emit")) for r in self.recordings
+            sum(e.get("job") is not None for e in r.events if e["action"].startswith("Emit")) for r in self.traces
         ]
         longest = max([1, *(len(e.get(k, ())) for e in every for k in ("table", "hashes", "blocks"))])
         facts = {
@@ -72,7 +72,7 @@ class Module:
             "NumBlocks": header["blocks"],
             "NumRanks": header["ranks"],
             "NumJobs": max(emitted) + 1,
-            "NumResets": max(sum(e["action"] == "Reset" for e in r.events) for r in self.recordings),
+            "NumResets": max(sum(e["action"] == "Reset" for e in r.events) for r in self.traces),
             "PinBudget": header["max_pinned"],
             "Retries": header["max_attempts"] - 1,
             "MaxIdx": longest + 1,

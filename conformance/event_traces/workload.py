@@ -1,4 +1,4 @@
-"""The workload of a recording. It runs in the engine's process, as a class of `harness.engine`.
+"""The workload of a trace. It runs in the engine's process, as a class of `harness.engine`.
 
 Traffic that is made to hurt: more requests than the KV pool has room for, aborts in every phase, cache resets, and the
 same prompts again out of the store. Everything is drawn from a generator seeded with the scenario's name.

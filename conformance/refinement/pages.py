@@ -81,8 +81,8 @@ def _machines(result: dict[str, Any]) -> Rows:
 def _traces(result: dict[str, Any]) -> Rows:
     rows = result["traces"]
     accepted = sum(t["accepted"] for t in rows)
-    figures = f"{len(rows)} recordings, {sum(t['events'] for t in rows):,} events"
-    yield ["recordings of engine runs", figures, f"{accepted} accepted, {len(rows) - accepted} rejected"]
+    figures = f"{len(rows)} traces, {sum(t['events'] for t in rows):,} events"
+    yield ["event traces of engine runs", figures, f"{accepted} accepted, {len(rows) - accepted} rejected"]
 
 
 _TELLS = {

@@ -76,7 +76,7 @@ class StoreError(KvledgerError):
 
 
 class NotATraceError(KvledgerError):
-    """A file is neither a recording of an engine nor a timeline. Names the file, and what is wrong with it."""
+    """A file is neither an event trace of an engine nor a timeline. Names the file, and what is wrong with it."""
 
     def __init__(self, path: object, what: str) -> None:
         self.path = path

@@ -1,4 +1,4 @@
-"""Recording: complete when on, absent when off, harmless when it fails."""
+"""The event trace: complete when on, absent when off, harmless when it fails."""
 
 import itertools
 import json
@@ -11,7 +11,7 @@ from kvledger.observe.trace import TraceRecorder, read
 from tests.support.live import PROMPT, live_engine
 
 
-def test_recording_tells_every_job_from_its_emission_to_its_release(store, tmp_path):
+def test_trace_tells_every_job_from_its_emission_to_its_release(store, tmp_path):
     with live_engine(store, ranks=2, trace_dir=str(tmp_path), retry_backoff_s=0.01) as engine:
         engine.clients["rank1"].add(Fault(operation="put", call=1, code=-600))
         for name in "abc":
@@ -67,7 +67,7 @@ def test_request_that_ends_while_it_waits_is_told(store, tmp_path):
     assert [e["action"] for e in recorded(tmp_path)] == ["Header", "EndRequest"]
 
 
-def test_store_that_is_left_alone_fills_no_recording(store, tmp_path):
+def test_store_that_is_left_alone_fills_no_trace(store, tmp_path):
     """Under backoff each step tries again and changes nothing."""
     with live_engine(store, trace_dir=str(tmp_path), retry_backoff_s=60.0, max_store_attempts=9) as engine:
         engine.clients["rank0"].add(Fault(operation="put", call=1, code=-200))
@@ -92,4 +92,4 @@ def test_recorder_that_fails_is_removed_and_does_no_harm(tmp_path, caplog):
     recorder.record("Bad", value=object())
     recorder.record("After")
     assert [json.loads(line)["action"] for line in recorder.path.read_text().splitlines()] == ["Header"]
-    assert "recording stopped" in caplog.text
+    assert "trace stopped" in caplog.text

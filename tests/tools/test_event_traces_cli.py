@@ -30,7 +30,7 @@ def test_the_set_covers_what_is_promised() -> None:
 
 
 def test_names_are_checked(capsys: pytest.CaptureFixture[str]) -> None:
-    assert "no recording is called 'strom'" in refusal(capsys, "traces", "--only", "storm,strom")
+    assert "no trace is called 'strom'" in refusal(capsys, "traces", "--only", "storm,strom")
     assert "either --all or --only" in refusal(capsys, "traces")
     assert "either --all or --only" in refusal(capsys, "traces", "--all", "--only", "storm")
     assert record.parse(["traces", "--only", "storm,resets"]).names == ["storm", "resets"]

@@ -1,5 +1,5 @@
 # ruff: noqa: N802 - methods have the names of the events
-"""A recording (`trace_dir`) as a timeline: what each event of `observe/trace.py` does to blocks, and says in plain words."""
+"""An event trace (`trace_dir`) as a timeline: what each event of `observe/trace.py` does to blocks, and says in plain words."""
 
 import json
 from collections.abc import Iterable
@@ -22,7 +22,7 @@ RESULTS = {
 
 
 def read(path: Path) -> Timeline:
-    """The timeline of a recording.
+    """The timeline of an event trace.
 
     Raises:
         NotATraceError: see `observe.trace.read`; or an event has not the fields that it should.
@@ -48,15 +48,15 @@ def read(path: Path) -> Timeline:
 
 
 def judge(line: Timeline, path: Path, verdicts: Path) -> None:
-    """Put TLC's verdict on the recording into its timeline: `./dev trace check --json` wrote it.
+    """Put TLC's verdict on the event trace into its timeline: `./dev trace check --json` wrote it.
 
     Raises:
-        NotATraceError: there is none on this recording.
+        NotATraceError: there is none on this event trace.
     """
     try:
         (said,) = (row for row in json.loads(verdicts.read_text())["traces"] if Path(row["file"]).name == path.name)
         if not said["accepted"]:
-            at = min(said["at"], len(line.steps) - 1)  # a long recording is drawn in part
+            at = min(said["at"], len(line.steps) - 1)  # a long event trace is drawn in part
             line.add(
                 f"Not as the model allows at event {said['at'] + 1} (rule {', '.join(said['broken'])}).", "broken", at
             )
@@ -73,7 +73,7 @@ class _Job:
     req: str
     gen: int
     alone: bool
-    """Whether the blocks are nobody else's under any hash: the targets of a load (in older recordings not of one within a step)."""
+    """Whether the blocks are nobody else's under any hash: the targets of a load (in older traces not of one within a step)."""
     names: dict[int, str]
     uses: dict[int, list[Held]]
     pins: list[Held] = field(default_factory=list)

@@ -1,6 +1,6 @@
 """A timeline: who holds which block from event to event. One form for all who know it, and the page that draws it.
 
-Those who know: `event_timeline.py` reads recordings of engines; the conformance suite and the model's runner write what they find
+Those who know: `event_timeline.py` reads event traces of engines; the conformance suite and the model's runner write what they find
 as JSON, in the form that `from_json` takes.
 """
 
@@ -124,7 +124,7 @@ def read(path: Path) -> Timeline:
         written = json.loads(path.read_text(encoding="utf-8"))
         return from_json(written.get("timeline", written))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        what = f"no timeline is in it ({type(error).__name__}: {error}); an event recording is named *.jsonl"
+        what = f"no timeline is in it ({type(error).__name__}: {error}); an event trace is named *.jsonl"
         raise NotATraceError(path, what) from error
 
 

@@ -1,4 +1,4 @@
-"""What an engine tells the outside: metrics, KV events, log lines at start, and event recordings for TLC.
+"""What an engine tells the outside: metrics, KV events, log lines at start, and event traces for TLC.
 
 Code here only watches. It decides no save or load, and its failure must not reach a request.
 """

@@ -3,7 +3,7 @@
 One event per scheduler-side action of the model, under the model's name, written where the action takes effect. All
 come from one thread (vLLM's EngineCore loop), so the order of lines is the order of events; `seq` numbers them. A
 rank's report is recorded where the scheduler side applies it. A recorder that fails is removed and logged once; the
-run goes on. Each event is written at once, since vLLM ends its processes by signals: a recording lacks at most the line
+run goes on. Each event is written at once, since vLLM ends its processes by signals: an event trace lacks at most the line
 that a kill has cut.
 
 | event | fields |
@@ -20,7 +20,7 @@ that a kill has cut.
 | `Forget` | `names` (hashes that a lookup or a load did not find) |
 | `Reset` | `epoch`, `loading` (requests whose load goes on) |
 
-Older recordings may have loads within a step: `sync` in `EmitLoad`, `tainted` (requests) in `ApplyReport`, and the event
+Older event traces may have loads within a step: `sync` in `EmitLoad`, `tainted` (requests) in `ApplyReport`, and the event
 `EvictTainted` (`job`, `req`, `blocks`). They are still read.
 """
 
@@ -65,24 +65,24 @@ class TraceRecorder:
             self._file.write(json.dumps({"seq": self._seq, "action": action, **fields}, separators=(",", ":")) + "\n")
             self._seq += 1
         except (OSError, TypeError, ValueError) as e:
-            logger.warning("kvledger: the event recording stopped at event %d: %s: %s", self._seq, type(e).__name__, e)
+            logger.warning("kvledger: the event trace stopped at event %d: %s: %s", self._seq, type(e).__name__, e)
             self.close()
 
     def close(self) -> None:
-        """Flush and end the recording."""
+        """Flush and end the event trace."""
         file, self._file = self._file, None
         if file is not None:
             try:
                 file.close()
             except OSError as e:
-                logger.warning("kvledger: the event recording %s could not be closed: %s", self.path, e)
+                logger.warning("kvledger: the event trace %s could not be closed: %s", self.path, e)
 
 
 def read(path: Path) -> list[dict[str, Any]]:
-    """The events of a recording, plain or gzipped, its `Header` first. A last line that an engine did not end is left out.
+    """The events of an event trace, plain or gzipped, its `Header` first. A last line that an engine did not end is left out.
 
     Raises:
-        NotATraceError: it is empty, cut, of another version, or no recording. Says what to do.
+        NotATraceError: it is empty, cut, of another version, or no event trace. Says what to do.
     """
     lines = _unpacked(path).split(b"\n")[:-1]  # without the last line: it is empty, or cut
     if not lines:

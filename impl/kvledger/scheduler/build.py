@@ -81,7 +81,7 @@ def make_scheduler_side(
     disk_bytes = sum(limits) or (attachment.info.disk_bytes if attachment and attachment.info.ssd_tier else 0)
     size = say_store_size(storage, plan, attachment.info.segment_bytes if attachment else None, disk_bytes)
     if settings.trace_dir is not None:
-        plan = replace(plan, tail_unit=0)  # a recording, like the model, knows whole blocks only
+        plan = replace(plan, tail_unit=0)  # an event trace, like the model, knows whole blocks only
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
     may_save = settings.saves_as(config.kv_role)
     saves_prompts = may_save and not decoded_only

@@ -59,7 +59,7 @@ class Saves:
         self.observer = context.observer
         self.engine = context.engine
         self.decoded = context.settings.save_decode_cache
-        self.saves_ends = context.recorder is None  # a recording, like the main model, knows only the jobs of steps
+        self.saves_ends = context.recorder is None  # an event trace, like the main model, knows only the jobs of steps
         self.admissions = admissions
         self.soft_pin = soft_pin
         self.prompts = prompts

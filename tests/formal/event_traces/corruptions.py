@@ -1,7 +1,7 @@
-"""Ways to corrupt a recording: each breaks one promise at one event, and names the rule that must notice.
+"""Ways to corrupt a trace: each breaks one promise at one event, and names the rule that must notice.
 
 A corruption changes the list of events (the header is number 0) and returns the number of the event at which the
-recording stops being a behaviour of the model. Most put something else in the place of the first event of a kind that
+trace stops being a behaviour of the model. Most put something else in the place of the first event of a kind that
 can be changed like that: those are told by a lambda of `e`, the event, and `k`, what was `Known` before it.
 """
 
@@ -20,7 +20,7 @@ class Corruption(NamedTuple):
     """`name` is a test's; `rule` is the one of `Trace.tla` that is broken."""
 
     name: str
-    recording: str
+    trace: str
     rule: str
     corrupt: Callable[[Events], int]
 
@@ -28,12 +28,12 @@ class Corruption(NamedTuple):
 CORRUPTIONS: list[Corruption] = []
 
 
-def of(recording: str, rule: str) -> Callable[[Callable[[Events], int]], None]:
-    """Register a function that corrupts the events of a recording."""
-    return lambda corrupt: CORRUPTIONS.append(Corruption(corrupt.__name__, recording, rule, corrupt))
+def of(trace: str, rule: str) -> Callable[[Callable[[Events], int]], None]:
+    """Register a function that corrupts the events of a trace."""
+    return lambda corrupt: CORRUPTIONS.append(Corruption(corrupt.__name__, trace, rule, corrupt))
 
 
-def changed(recording: str, name: str, action: str, rule: str, change: Callable[[Event, Known], Any]) -> None:
+def changed(trace: str, name: str, action: str, rule: str, change: Callable[[Event, Known], Any]) -> None:
     """Register a change of one event. `change` answers the fields that are others then, or the events that stand in its
     place, of which the last is wrong; or something false, where the event does not serve."""
 
@@ -43,7 +43,7 @@ def changed(recording: str, name: str, action: str, rule: str, change: Callable[
         events[i : i + 1] = instead = new if isinstance(new, list) else [events[i] | new]
         return i + len(instead) - 1
 
-    CORRUPTIONS.append(Corruption(name, recording, rule, corrupt))
+    CORRUPTIONS.append(Corruption(name, trace, rule, corrupt))
 
 
 def ends_in(event: Event, blocks: set[int]) -> Any:

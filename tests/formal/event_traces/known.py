@@ -1,4 +1,4 @@
-"""What a recording has said so far: to find a place in it for a corruption."""
+"""What a trace has said so far: to find a place in it for a corruption."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -9,7 +9,7 @@ from conformance.event_traces.trace_file import Event
 
 @dataclass
 class Known:
-    """What a recording has said before an event."""
+    """What a trace has said before an event."""
 
     budget: int = 0
     jobs: dict[int, Event] = field(default_factory=dict)  # open jobs
@@ -64,4 +64,4 @@ def first(
         if event["action"] == action and wanted(event, known):
             return i, known
         known.take(event)
-    raise LookupError(f"the recording has no {action} that could be corrupted like this")
+    raise LookupError(f"the trace has no {action} that could be corrupted like this")

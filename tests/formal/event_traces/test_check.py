@@ -1,6 +1,6 @@
-"""Trace validation: recordings of real engines are accepted by TLC; each corruption is rejected, at its event, by the named rule.
+"""Trace validation: traces of real engines are accepted by TLC; each corruption is rejected, at its event, by the named rule.
 
-`conformance/event_traces/` holds recordings made by `./dev trace run DIR --all`: real vLLM, real Mooncake.
+`conformance/event_traces/` holds traces made by `./dev trace run DIR --all`: real vLLM, real Mooncake.
 """
 
 import gzip
@@ -21,8 +21,8 @@ from tests.formal.event_traces.corruptions import CORRUPTIONS, Events
 ROOT = Path(__file__).resolve().parents[3]
 TRACES = ROOT / "conformance" / "event_traces" / "accepted"
 
-RECORDINGS = sorted(path.name.removesuffix(".jsonl.gz") for path in TRACES.glob("*.jsonl.gz"))
-AFTER = 3  # events that a corrupted recording keeps after the corruption: it must be rejected before them
+ACCEPTED = sorted(path.name.removesuffix(".jsonl.gz") for path in TRACES.glob("*.jsonl.gz"))
+AFTER = 3  # events that a corrupted trace keeps after the corruption: it must be rejected before them
 
 
 def load(name: str) -> Events:
@@ -37,14 +37,14 @@ def save(path: Path, events: Events) -> Path:
 
 @pytest.fixture(scope="session")
 def verdicts(tmp_path_factory):
-    """Verdicts on a recording and on all of its corruptions, from one run of TLC."""
+    """Verdicts on a trace and on all of its corruptions, from one run of TLC."""
 
     @cache
     def of(name: str) -> dict[str, tuple[check.Verdict, int]]:
         folder = tmp_path_factory.mktemp(name)
         files, at = [TRACES / f"{name}.jsonl.gz"], {"": 0}
         for one in CORRUPTIONS:
-            if one.recording == name:
+            if one.trace == name:
                 events = load(name)
                 at[one.name] = one.corrupt(events)
                 files.append(save(folder / f"{one.name}.jsonl", events[: at[one.name] + 1 + AFTER]))
@@ -53,7 +53,7 @@ def verdicts(tmp_path_factory):
     return of
 
 
-@pytest.mark.parametrize("name", RECORDINGS)
+@pytest.mark.parametrize("name", ACCEPTED)
 def test_recorded_run_is_accepted(verdicts, name):
     verdict, _ = verdicts(name)[""]
     assert verdict.accepted, verdict.story()
@@ -61,15 +61,15 @@ def test_recorded_run_is_accepted(verdicts, name):
     assert verdict.open_jobs == 0
 
 
-@pytest.mark.parametrize("name", RECORDINGS)
-def test_recording_contains_what_its_scenario_promises(name):
-    """What only the workload can count (aborts by phase, how a reset ended) is checked when the recording is made."""
+@pytest.mark.parametrize("name", ACCEPTED)
+def test_trace_contains_what_its_scenario_promises(name):
+    """What only the workload can count (aborts by phase, how a reset ended) is checked when the trace is made."""
     seen = recorded.facts(load(name))
     counted = [m for m in by_name(name).must if not m.startswith(("aborted_", "resets_", "given_up"))]
     assert [m for m in counted if not seen[m]] == []
 
 
-def test_a_recording_of_loads_within_a_step_is_still_read(tmp_path):
+def test_a_trace_of_loads_within_a_step_is_still_read(tmp_path):
     """Earlier versions of kvledger could make them, with `load_async: false`."""
     file = TRACES.parent / "older" / "loads-within-a-step.jsonl.gz"
     assert check.main([str(file)]) == 0
@@ -77,9 +77,9 @@ def test_a_recording_of_loads_within_a_step_is_still_read(tmp_path):
     assert drawn.exit_code == 0, drawn.output
 
 
-@pytest.mark.parametrize("corruption", CORRUPTIONS, ids=lambda c: f"{c.recording}-{c.name}")
-def test_corrupted_recording_is_rejected_at_its_event(verdicts, corruption):
-    verdict, at = verdicts(corruption.recording)[corruption.name]
+@pytest.mark.parametrize("corruption", CORRUPTIONS, ids=lambda c: f"{c.trace}-{c.name}")
+def test_corrupted_trace_is_rejected_at_its_event(verdicts, corruption):
+    verdict, at = verdicts(corruption.trace)[corruption.name]
     assert not verdict.accepted
     assert verdict.at == at - 1, verdict.story()  # the header is not an event
     assert corruption.rule in verdict.broken, verdict.story()
@@ -132,7 +132,7 @@ def test_lost_line_is_noticed(tmp_path):
         check.check_all([path])
 
 
-def test_recording_of_another_version_is_refused(tmp_path):
+def test_trace_of_another_version_is_refused(tmp_path):
     events = load("storm-tp2")
     events[0]["version"] = 1
     with pytest.raises(NotATraceError, match="version"):

@@ -170,4 +170,4 @@ def test_summary_has_a_row_for_each_result():
     assert "| tours on the model's graph | 1 slices, 2 states, 3 edges | 3 edges covered in 4 steps |" in page
     assert "| traces of the model that Hypothesis chose | 1 slices, 4 actions | divergences: none |" in page
     assert "| counterexamples of wrong models | 1 | 1 refused by kvledger and followed by its twin |" in page
-    assert "| recordings of engine runs | 1 recordings, 7 events | 0 accepted, 1 rejected |" in page
+    assert "| event traces of engine runs | 1 traces, 7 events | 0 accepted, 1 rejected |" in page

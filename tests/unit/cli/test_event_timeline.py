@@ -1,4 +1,4 @@
-"""A recording as a timeline: who owns a block, which job pins and reads it, when that ends, and where a rule is broken."""
+"""A trace as a timeline: who owns a block, which job pins and reads it, when that ends, and where a rule is broken."""
 
 import json
 from pathlib import Path
@@ -9,8 +9,8 @@ from kvledger.cli import event_timeline
 from kvledger.cli.timeline import Held, Timeline
 from kvledger.errors import NotATraceError
 
-RECORDINGS = Path(__file__).parents[3] / "conformance" / "event_traces"
-EARLY = RECORDINGS / "rejected" / "early-release.jsonl.gz"
+TRACES = Path(__file__).parents[3] / "conformance" / "event_traces"
+EARLY = TRACES / "rejected" / "early-release.jsonl.gz"
 
 
 def spans(line: Timeline, row: str) -> set[tuple[Held, int, int]]:
@@ -24,7 +24,7 @@ def early() -> Timeline:
     return event_timeline.read(EARLY)
 
 
-def test_a_block_has_its_owners_pins_and_reads_for_as_long_as_the_recording_says(early):
+def test_a_block_has_its_owners_pins_and_reads_for_as_long_as_the_trace_says(early):
     assert {
         (Held("owned", "block 15", "r3", "generation 4"), 9, 17),
         (Held("owned", "block 15", "r4", "generation 5"), 19, 25),
@@ -34,14 +34,14 @@ def test_a_block_has_its_owners_pins_and_reads_for_as_long_as_the_recording_says
 
 
 def test_a_rule_is_broken_where_tlc_says_so(early):
-    """TLC rejects this recording at its 19th event (conformance/event_traces/README.md)."""
+    """TLC rejects this trace at its 19th event (conformance/event_traces/README.md)."""
     number, said = next(iter(early.broken.items()))
     assert number + 1 == 19
     assert "blocks 15–18 still in use by job 6 of r3" in said
     assert (Held("unsafe", "block 15", "r4", "job 6"), 19, 81) in spans(early, "block 15")
 
 
-@pytest.mark.parametrize("path", sorted((RECORDINGS / "accepted").iterdir()), ids=lambda path: path.name)
+@pytest.mark.parametrize("path", sorted((TRACES / "accepted").iterdir()), ids=lambda path: path.name)
 def test_what_tlc_accepts_breaks_nothing_and_leaves_nothing_held(path):
     line = event_timeline.read(path)
     assert line.broken == {}
@@ -110,7 +110,7 @@ def test_a_header_without_its_fields_is_refused(tmp_path):
         event_timeline.read(path)
 
 
-def test_of_a_recording_that_is_too_long_for_a_page_the_first_events_are_drawn(tmp_path, monkeypatch):
+def test_of_a_trace_that_is_too_long_for_a_page_the_first_events_are_drawn(tmp_path, monkeypatch):
     monkeypatch.setattr(event_timeline, "MOST", 2)
     path, verdicts = write(tmp_path / "a long one.jsonl", STORE, STORE, STORE), tmp_path / "verdicts.json"
     line = event_timeline.read(path)

@@ -17,7 +17,7 @@ from kvledger.cli.timeline import Held, Timeline, from_json, read
 from kvledger.errors import NotATraceError
 from tests.support.programs import program
 
-RECORDING = Path(__file__).parents[3] / "conformance" / "event_traces" / "rejected" / "early-release.jsonl.gz"
+TRACE = Path(__file__).parents[3] / "conformance" / "event_traces" / "rejected" / "early-release.jsonl.gz"
 A, B = ("owned", "block 1", "A"), ("owned", "block 1", "B")
 
 
@@ -43,9 +43,9 @@ def test_a_file_without_a_timeline_is_refused(tmp_path):
         read(path)
 
 
-def test_the_command_draws_a_recording_and_says_what_is_broken(tmp_path):
+def test_the_command_draws_a_trace_and_says_what_is_broken(tmp_path):
     page = tmp_path / "page.html"
-    ran = CliRunner().invoke(app, ["trace", "show", str(RECORDING), "-o", str(page)])
+    ran = CliRunner().invoke(app, ["trace", "show", str(TRACE), "-o", str(page)])
     assert ran.exit_code == 0, ran.output
     assert "a rule is broken at event 19" in ran.output
     text = page.read_text()
@@ -71,7 +71,7 @@ def test_a_browser_draws_the_page_without_a_complaint(tmp_path):
     page, line = tmp_path / "page.html", from_json(written(("<b>one</b>.", [A]), ("two.", [A, B])))
     for shown, spans in (
         (line, 2),
-        (event_timeline.read(RECORDING), 350),
+        (event_timeline.read(TRACE), 350),
         (Timeline("an engine that did nothing", ""), 0),
     ):
         page.write_text(shown.page())

@@ -30,7 +30,7 @@ def test_a_full_disk_ends_the_recording_and_nothing_else(tmp_path, caplog):
     recorder.record("Reset", epoch="a")
     recorder.record("Reset", epoch="b")
     recorder.close()
-    assert "event recording stopped at event 1: OSError: [Errno 28] No space left" in caplog.text
+    assert "event trace stopped at event 1: OSError: [Errno 28] No space left" in caplog.text
 
 
 @pytest.mark.parametrize("early", [0, 1])
