@@ -142,7 +142,7 @@ def test_a_load_is_not_early_if_its_step_copies_from_or_to_a_target():
     output = SchedulerOutput.make_empty()
     output.kv_cache_block_copies = [KVCacheBlockCopy(src_block_id=1, dst_block_id=2)]
     loads = [Job(block, Kind.LOAD, 1, (block,), (b"name",)) for block in (1, 2, 3)]
-    rule = EarlyLoads(Engine(Facts(is_alone=True, defers_frees=True, has_one_stage=True)))
+    rule = EarlyLoads(Engine(Facts(is_only_connector=True, defers_frees=True, has_one_stage=True)))
     assert rule.among(loads, output, previous_in_flight=True) == (3,)
 
 

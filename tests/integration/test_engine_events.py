@@ -74,7 +74,7 @@ def test_the_facts_are_those_of_the_scheduler(start):
     engine = start(ranks=2, policy="priority", max_num_batched_tokens=48)
     facts = engine.adapters[0].facts
     assert facts == replace(facts, ranks=2, steps_in_flight=2, step_tokens=48, is_by_priority=True, loads_ahead=False)
-    assert facts == replace(facts, is_alone=True, defers_frees=True, has_queue=True, has_one_stage=True)
+    assert facts == replace(facts, is_only_connector=True, defers_frees=True, has_queue=True, has_one_stage=True)
     engine.core.set_weight_version("v2")
     assert engine.adapters[0].weight_version() == "v2"
 
@@ -189,7 +189,7 @@ def test_a_stopped_queue_admits_nobody_for_one_step_and_running_requests_go_on(s
 
 def test_two_children_of_a_multi_connector_share_each_wrapper(start):
     engine = start(**TWO_KVLEDGERS)
-    assert [adapter.facts.is_alone for adapter in engine.adapters] == [False, False]
+    assert [adapter.facts.is_only_connector for adapter in engine.adapters] == [False, False]
     depths = [{}, {}]
     for spy, seen in zip(engine.spies, depths, strict=True):
         for name in "pool.allocated", "pool.hashed", "step_ended", "before_reset", "after_rank_call":

@@ -153,7 +153,7 @@ def compare(one: Host, other: Host, number: int) -> bool:
     assert len(one.labels()) == len(other.labels()) == 1
     muted = any(host.figures[metrics.MUTED.series()] for host in (one, other))  # such an engine only loads
     assert all(hits) == (one.labels() == other.labels() and not muted)
-    assert not (all(hits) and one.figures[metrics.ALONE.series()])
+    assert not (all(hits) and one.figures[metrics.ISOLATED.series()])
     return all(hits)
 
 
@@ -184,7 +184,7 @@ def test_after_a_reset_an_engine_shares_or_says_once_why_not(engines, caplog, ca
     call(one)
     assert one.serve(PROMPT) == (16 if fixed else 0)
     assert compare(one, other, 0) == fixed
-    assert [host.figures[metrics.ALONE.series()] for host in (one, other)] == [not fixed, False]
+    assert [host.figures[metrics.ISOLATED.series()] for host in (one, other)] == [not fixed, False]
     lines = [record for record in caplog.records if ALONE_LINE in record.getMessage()]
     assert [line.levelno for line in lines] == [logging.WARNING] * (not fixed)
     assert fixed or all(part in lines[0].getMessage() for part in ("a pause", "restart", "fixed_weights: true"))

@@ -549,13 +549,13 @@ def test_sleeping_ranks_are_not_read_even_if_vllm_schedules_a_request(make, capl
     executor.wake_up() if through_the_executor else replica.call("wake_up")
     replica.call("swap_two_rows")
     assert replica.serve_afresh() == 0
-    assert not replica.engine.connector.scheduler_side._weights.epochs.alone
+    assert not replica.engine.connector.scheduler_side._weights.epochs.is_isolated
 
 
 @pytest.mark.parametrize(
     ("settings", "why"), [({"packed": True}, "pack"), ({"read_weights": False}, "read_weights is false")]
 )
-def test_an_engine_that_cannot_read_its_weights_is_alone_and_says_why(make, caplog, settings, why):
+def test_an_engine_that_cannot_read_its_weights_is_isolated_and_says_why(make, caplog, settings, why):
     replica = make(**settings)
     replica.serve()
     replica.call("tell_rank")

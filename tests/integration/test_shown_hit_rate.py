@@ -94,8 +94,8 @@ def test_under_ray_the_gauges_of_an_idle_engine_last_as_long_as_its_logger(monke
     monkeypatch.setattr(under_ray, "REPEAT_S", 0.01)
     register()
     logger = ray_wrappers.RayKVConnectorProm(make_config(Shape(), NAME, None, {}), ["engine"], {0: ["0"]})
-    logger.observe({metrics.ALONE.series(): 0, info("earlier"): 1})
-    logger.observe({metrics.ALONE.series(): 1, info("earlier"): 0, info("present"): 1})
+    logger.observe({metrics.ISOLATED.series(): 0, info("earlier"): 1})
+    logger.observe({metrics.ISOLATED.series(): 1, info("earlier"): 0, info("present"): 1})
 
     handed.clear()
     wait_until(lambda: handed == {("vllm_kvledger_alone", None): 1, ("vllm_kvledger_info", "present"): 1})

@@ -104,7 +104,7 @@ class Look:
         return [state.Problem(state.State(name), cause) for name, cause in present if name in list(state.State)]
 
     def shares_with(self) -> str:
-        if self.value(metrics.ALONE):
+        if self.value(metrics.ISOLATED):
             return "nobody: the engine is isolated (see the log)"
         return f"engines whose keys begin with {prefix}" if (prefix := self._info("key_prefix")) else "-"
 

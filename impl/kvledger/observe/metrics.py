@@ -77,7 +77,7 @@ INFO = _metric(
     "secret",
     "old_secret",
 )
-ALONE = _metric(
+ISOLATED = _metric(
     Type.GAUGE, "alone", "1 while the engine is isolated and shares no KV with other engines. Its log says why"
 )
 PINNED = _metric(Type.GAUGE, "pinned_blocks", "KV blocks that vLLM cannot reuse until saves have copied them")

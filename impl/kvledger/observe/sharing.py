@@ -17,10 +17,10 @@ class Sharing:
         self._keys = keys
         self._told = ""
 
-    def is_alone(self, *, private: bool) -> bool:
-        return private or self.hash_seed.startswith(RANDOM)
+    def is_isolated(self, *, has_own_epoch: bool) -> bool:
+        return has_own_epoch or self.hash_seed.startswith(RANDOM)
 
-    def news(self, epoch: str, *, private: bool) -> Figures:
+    def news(self, epoch: str, *, has_own_epoch: bool) -> Figures:
         """Nothing while the epoch stays. A new epoch has a new series of `info`, and the old series becomes 0."""
         prefix = self._keys.prefix(epoch).removesuffix("@").replace(metrics.SEPARATOR, r"\t")
         secret, old_secret, *_ = [*(one.fingerprint for one in self._keys.secrets), "", ""]
@@ -28,5 +28,5 @@ class Sharing:
         self._told = metrics.INFO.series(self._keys.namespace, __version__, self.hash_seed, prefix, secret, old_secret)
         if before == self._told:
             return {}
-        news: Figures = {self._told: 1, metrics.ALONE.series(): int(self.is_alone(private=private))}
+        news: Figures = {self._told: 1, metrics.ISOLATED.series(): int(self.is_isolated(has_own_epoch=has_own_epoch))}
         return news | {before: 0} if before else news

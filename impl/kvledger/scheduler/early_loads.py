@@ -26,7 +26,7 @@ class EarlyLoads:
     @property
     def are_possible(self) -> bool:
         facts = self.engine.facts
-        return facts.is_alone and facts.defers_frees and facts.has_one_stage
+        return facts.is_only_connector and facts.defers_frees and facts.has_one_stage
 
     def among(self, loads: Sequence[Job], output: "SchedulerOutput", *, previous_in_flight: bool) -> tuple[int, ...]:
         """`IsEarly`: the ids of this schedule's early loads.

@@ -8,7 +8,7 @@ A reset or a call to the ranks only raises a doubt. The next request or forward 
 - New weights, or an adapter that a call has written, are an *update*. If all weights can be read, their content names the epoch,
   together with any unknown call that has isolated the engine before.
 - A model that reads as before keeps its epoch, unless unknown code has run, or a bare reset asks to forget the stored objects.
-- Otherwise the engine is isolated: it gets a private epoch, which no other engine has.
+- Otherwise the engine is isolated: it gets an epoch of its own, which no other engine has.
 
 So a digest can show a change, but cannot rule one out. With `fixed_weights`, only vLLM's own calls and a version raise a doubt.
 
@@ -93,7 +93,7 @@ class Epochs:
         fixed: bool = False,
         outdate: Callable[[], None],
     ) -> None:
-        self.alone = False
+        self.is_isolated = False
         """Whether the engine is isolated: no other engine has its epoch."""
         self.trusts_siblings = True
         """Whether the KV that another connector loads counts as KV of this epoch's weights."""
@@ -109,7 +109,7 @@ class Epochs:
         self._remember(ranks.at_start)
         # Forwards may have run since the last reading, and no call has come. A server may run dummy batches at any time.
         self._has_served = not ranks.is_in_process
-        self._was_alone = False
+        self._was_isolated = False
         self._name = ""
         self._seen = UNTOLD  # the last version that cannot name new weights any more
         self._fresh = True  # no request has come since the start or the last reset
@@ -226,7 +226,7 @@ class Epochs:
         if self._ranks.are_paused():
             return Doubt.UPDATE
         # A trainer's reset may reach a server just after the first request.
-        is_trained = not self.alone and self._known != start.weights
+        is_trained = not self.is_isolated and self._known != start.weights
         return Doubt.HINT if is_trained and not self._ranks.is_in_process else Doubt.RESET
 
     def follow(self, ledger: Ledger, *, admitting: bool) -> Epoch | None:
@@ -239,7 +239,7 @@ class Epochs:
         self._fresh = False
         self._seen = told
         has_new_keys = self.is_in_doubt and self._decide(told if is_named else None, first=first)
-        if self._owes_warning and self.alone:
+        if self._owes_warning and self.is_isolated:
             self._warn()
         self._doubt = Doubt.NONE
         self._suspects.is_serving = True
@@ -265,7 +265,7 @@ class Epochs:
                 return False
             self._isolate(is_cache_empty=first)
         elif content.weights != known or self._doubt is Doubt.ADAPTER:
-            if is_equal and not self.alone:
+            if is_equal and not self.is_isolated:
                 return False
             self._suspects.note(self._labels, is_update=True)
             self._share_by_content(content)
@@ -295,17 +295,17 @@ class Epochs:
 
     def _share_by_version(self, version: str) -> None:
         self._name = fingerprint({"run": self._run, "weights": version})
-        self.alone = False
+        self.is_isolated = False
         self.trusts_siblings = True
         logger.info("kvledger: this engine shares with those of run %r that have weight version %r", self._run, version)
 
     def _share_by_content(self, content: Content) -> None:
         # Whatever has isolated the engine may still be there, so it stays away from the engines that nobody has touched.
         calls = self._suspects.names()
-        is_start = content == self._ranks.at_start and not self._was_alone
+        is_start = content == self._ranks.at_start and not self._was_isolated
         facts = {"run": self._run, "content": [content.parameters, content.others]}
         self._name = "" if is_start else fingerprint(facts | ({"calls": calls} if calls else {}))
-        self.alone = False
+        self.is_isolated = False
         self.trusts_siblings = False  # a prefill engine may get the update earlier, later or never
         history = f", and whose ranks have run the calls {', '.join(calls)}" if calls else ""
         logger.info(
@@ -314,8 +314,8 @@ class Epochs:
 
     def _isolate(self, *, is_cache_empty: bool) -> None:
         self._name = secrets.token_hex(4)
-        self.alone = True
-        self._was_alone = True
+        self.is_isolated = True
+        self._was_isolated = True
         self._owes_warning = True
         self.trusts_siblings = is_cache_empty  # a reset empties the caches of all connectors
 

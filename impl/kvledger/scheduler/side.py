@@ -241,7 +241,7 @@ class SchedulerSide:
             return 0, False
         if tokens is None:
             return None, False
-        if reason is Reason.NOT_STORED and self._weights.epochs.alone:
+        if reason is Reason.NOT_STORED and self._weights.epochs.is_isolated:
             reason = Reason.ENGINE_ALONE
         self._upkeep.offered(self._state(request), num_computed_tokens, tokens, reason)
         return tokens, tokens > 0
@@ -348,7 +348,7 @@ class SchedulerSide:
             step=self.confirmed.marks.last_step if self.early_loads.are_possible else 0,
             early_loads=early_loads,
             # `StartsAtBind`: the forward of a load's own step never uses the targets (contract G1).
-            loads_at_bind=bool(loads) and self._engine.facts.is_alone,
+            loads_at_bind=bool(loads) and self._engine.facts.is_only_connector,
         )
 
     def _wake(self) -> None:
@@ -697,7 +697,7 @@ class SchedulerSide:
             problems.discard(cache_state.UNAVAILABLE)
         if self._ledger.mute:
             problems.add(cache_state.MUTED)
-        if self.sharing.is_alone(private=self._weights.epochs.alone):
+        if self.sharing.is_isolated(has_own_epoch=self._weights.epochs.is_isolated):
             problems.add(cache_state.ISOLATED)
         return problems
 
@@ -716,7 +716,7 @@ class SchedulerSide:
             of_lookups = self._lookups.readings() if self._lookups is not None else {}
             figures = self.observer.telemetry(of_lookups, self._hits.declined, self._clock())
             figures |= self._state_gauge.news(self.cache_problems())
-            return figures | self.sharing.news(self._ledger.epoch, private=self._weights.epochs.alone)
+            return figures | self.sharing.news(self._ledger.epoch, has_own_epoch=self._weights.epochs.is_isolated)
         return {}
 
     def close(self) -> None:

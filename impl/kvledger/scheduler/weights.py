@@ -64,7 +64,7 @@ class Weights:
         return epoch
 
     def _follow_patches(self) -> None:
-        """Private keys are not enough for an engine with a new patch, which may treat each request differently."""
+        """Isolation is not enough for an engine with a new patch, which may treat each request differently."""
         is_withheld = bool(self.ranks.new_patches) and not self._context.settings.weights_version
         if is_withheld == self._context.names.are_withheld:
             return

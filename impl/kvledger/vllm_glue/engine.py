@@ -47,7 +47,7 @@ class Facts:
     adapters: "LoRAConfig | None" = None
 
     # vLLM's scheduler shows the rest only when it binds its cache. `Engine.bind` then replaces `Engine.facts`.
-    is_alone: bool = False
+    is_only_connector: bool = False
     """vLLM has no other connector. Such a connector may use a freed block until its hooks of the next step have run."""
     defers_frees: bool = False
     """vLLM frees a block only after the outputs of the steps that use the block (contract G10, G38)."""
@@ -131,7 +131,8 @@ class Engine:
         has_queue = isinstance(scheduler, Scheduler)
         self.facts = replace(
             self.facts,
-            is_alone=getattr(scheduler, "connector", None) is connector,  # a child's configuration shows no siblings
+            is_only_connector=getattr(scheduler, "connector", None)
+            is connector,  # a child's configuration shows no siblings
             defers_frees=getattr(scheduler, "defer_block_free", False) is True,
             has_queue=has_queue,
             loads_ahead=has_queue and bool(getattr(scheduler.scheduler_config, "max_num_inflight_kv_loads", None)),

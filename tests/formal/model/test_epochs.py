@@ -105,9 +105,9 @@ class Engine:
             "doubt": code._doubt.name,
             "content": code._content.parameters if code._content else "unknown",
             "known": code._known[0] if code._known else "unknown",
-            "wasAlone": code._was_alone,
+            "wasAlone": code._was_isolated,
         }
-        return seen.items() <= state.items() and (None if code.alone else self.epoch) == name_of(state)
+        return seen.items() <= state.items() and (None if code.is_isolated else self.epoch) == name_of(state)
 
 
 def differences(model: graph.Graph) -> Iterator[tuple[dict[str, Any], str]]:

@@ -148,7 +148,7 @@ def test_a_conversation_returns_to_the_host_whose_store_has_it(site):
     assert hosts.next_turn(openings["beta"][2], hosts.engines["beta"])["beta"] >= 8 * BLOCK
     for name, engine in hosts.engines.items():
         lines = log_of(engine).count("this engine now shares with nobody")
-        assert lines == total(engine, metrics.ALONE.full_name) == (name == "alpha")
+        assert lines == total(engine, metrics.ISOLATED.full_name) == (name == "alpha")
 
 
 def test_nixl_hands_a_prompt_to_decode_and_prefill_finds_prompt_and_answer_in_the_store(site):

@@ -116,7 +116,7 @@ def test_two_events_give_the_same_keys_in_either_order_and_with_a_request_betwee
 def test_no_harmless_event_before_or_after_it_hides_an_invisible_change(harmless):
     for events in itertools.permutations(["invisible change", harmless]):
         engine = Engine()
-        assert (engine.renamed_by(*events), engine.epochs.alone) == ({"all"}, True), events
+        assert (engine.renamed_by(*events), engine.epochs.is_isolated) == ({"all"}, True), events
 
 
 @pytest.mark.parametrize("isolation", ["invisible change", "bare reset"])
@@ -128,7 +128,7 @@ def test_an_earlier_update_does_not_prevent_an_isolation_and_a_later_update_ends
     for event in (isolation, update, isolation):
         engine.renamed_by(event)
         epochs.append(engine.ledger.epoch)
-        alone.append(engine.epochs.alone)
+        alone.append(engine.epochs.is_isolated)
     assert (alone, len(set(epochs))) == ([True, False, True], 4)
 
 
@@ -137,7 +137,7 @@ def test_a_new_version_does_not_hide_an_invisible_change():
     engine.call("an_extension")
     engine.version = "2"
     engine.serve()
-    assert engine.epochs.alone
+    assert engine.epochs.is_isolated
 
 
 @pytest.mark.parametrize("write", ["weights", "scales", "invisible change"])
@@ -176,10 +176,10 @@ def test_one_rank_that_cannot_be_read_isolates_the_engine_until_it_shows_new_wei
     engine = Engine()
     engine.call("update_weights", rank=rank, parameters="some", unreadable="the test says so", has_failed=has_failed)
     engine.serve()
-    assert engine.epochs.alone
+    assert engine.epochs.is_isolated
     engine.call("update_weights", rank=rank, parameters=then, unreadable="", has_failed=False)
     engine.serve()
-    assert engine.epochs.alone == stays_alone
+    assert engine.epochs.is_isolated == stays_alone
 
 
 @EITHER_RANK

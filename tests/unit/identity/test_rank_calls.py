@@ -40,5 +40,5 @@ def test_a_call_that_may_write_weights_ends_the_sharing(method, arguments, alone
         weights = make_weights(faults=faults, fixed_weights=fixed)
         epochs = weights.epochs
         weights.ranks_called(method, arguments, worked)
-        assert (epochs.follow(make_ledger(), admitting=True) is not None) == epochs.alone == wanted
+        assert (epochs.follow(make_ledger(), admitting=True) is not None) == epochs.is_isolated == wanted
         assert faults.counts() == ({"weights changed": 1} if wanted else {})

@@ -10,7 +10,7 @@ from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.vllm_glue.engine import Engine, Facts
 from tests.support.ledgers import make_job
 
-RULE = EarlyLoads(Engine(Facts(is_alone=True, defers_frees=True, has_one_stage=True)))
+RULE = EarlyLoads(Engine(Facts(is_only_connector=True, defers_frees=True, has_one_stage=True)))
 TARGETS = {1: (10, 11, 12), 2: (20, 21, 22), 3: (30, 31, 32)}
 LOADS = [make_job(number, Kind.LOAD, block_ids=blocks, hashes=(b"a",) * 3) for number, blocks in TARGETS.items()]
 
@@ -37,5 +37,5 @@ def test_the_zeroing_and_the_copies_of_one_step_both_count():
 def test_loads_are_early_only_if_all_conditions_hold():
     assert early() == (1, 2, 3)
     assert early(previous_in_flight=False) == ()
-    for fact in ("is_alone", "defers_frees", "has_one_stage"):
+    for fact in ("is_only_connector", "defers_frees", "has_one_stage"):
         assert early(rule=EarlyLoads(Engine(replace(RULE.engine.facts, **{fact: False})))) == ()

@@ -79,7 +79,7 @@ def test_an_experiment_on_one_engine_gives_no_wrong_kv_to_another(site, run):
         assert "replaces UnquantizedLinearMethod.apply" in steered.log.read_text()
 
 
-def test_an_engine_with_packed_weights_is_alone_says_why_and_goes_on_saving(site, run):
+def test_an_engine_with_packed_weights_is_isolated_says_why_and_goes_on_saving(site, run):
     packed = {"worker_cls": "auto", "worker_extension_cls": "tests.real.e2e.rl.packed.Trainer"}
     connector = ledger(site.store.master_address)
     engines = [
