@@ -156,7 +156,7 @@ def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Op
     fleet = Fleet(traffic, trace.targets(options.routing, options.engines), lambda _: facts, period)
     for gib in _sizes_gib(name, options):
         measured = {one.column: _computed(count, trace, options) for one, count in hits if one.gib in (0, gib)}
-        hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.endless.hit_rate}
+        hit_rates = {PLANNED: fleet.outcome("memory", gib << 30).hit_rate, ENDLESS: fleet.unlimited.hit_rate}
         if WRITE_BACK in measured:
             hit_rates[PLANNED_BACK] = fleet.outcome("memory", gib << 30, write_back=True).hit_rate
         curve.add(gib, measured | {column: 100 * (1 - rate) for column, rate in hit_rates.items()})

@@ -1,6 +1,6 @@
 """Draft models that read ahead (EAGLE, MTP and the like): what they cache of a token depends on the next ones, too.
 
-So what a block holds of them depends on tokens behind it, of which its hash says nothing. vLLM's own cache drops the last
+So what a block holds of them depends on tokens behind it, of which its hash says nothing. The local prefix cache drops the last
 block of each hit for that. kvledger makes these tokens part of the block's name, and nothing has to be dropped.
 From vLLM 0.34 on, vLLM's own hash covers these tokens, and kvledger adds nothing. vLLM knows there that DFlash and DSpark
 read no such token. Their names still have the next token, because stored objects have those names.

@@ -130,7 +130,7 @@ def rows(look: Look) -> dict[str, str | None]:
         "shares with": look.shares_with(),
         "secret's fingerprint": look.secret(),
         "hit rate of store lookups": look.share(metrics.LOOKUP_TOKENS, "hit", "{share:.1%} of looked-up tokens"),
-        "tokens from the local prefix cache": look.tokens_from(metrics.OWN_CACHE),
+        "tokens from the local prefix cache": look.tokens_from(metrics.LOCAL_PREFIX_CACHE),
         "tokens from the store's memory": look.tokens_from(metrics.MEMORY),
         "tokens from the disk tier": _only_if(disk, look.tokens_from(metrics.DISK)),
         "prefill time saved (estimate)": look.if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),

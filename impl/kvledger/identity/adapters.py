@@ -43,7 +43,7 @@ class Adapters:
     """The adapters of this engine. One thread.
 
     vLLM reads an adapter once and keeps it, or not. When its files change later, or another adapter takes its number, nobody
-    outside can tell which of the two a block was computed with. vLLM's own cache keeps such blocks. So from then on nothing
+    outside can tell which of the two a block was computed with. The local prefix cache keeps such blocks. So from then on nothing
     is shared under that path until the engine is restarted, unless `written` knows the adapter from the ranks.
 
     Without `full`, large adapters are known by samples of their files.

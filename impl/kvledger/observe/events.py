@@ -1,4 +1,4 @@
-"""KV events: which blocks the store holds, told to routers along with those of vLLM's own cache (`--kv-events-config`).
+"""KV events: which blocks the store holds, told to routers along with those of the local prefix cache (`--kv-events-config`).
 
 The scheduler side makes them, when every rank has reported a job: a block that was saved, or loaded, is in the store.
 A subscriber that believes exactly what it is told knows what this engine believes: a block is told as stored once, and
@@ -195,6 +195,6 @@ class StoreEvents:
         self.gone(list(self._told), now)
 
     def take(self) -> list[BlockStored | BlockRemoved]:
-        """What happened since the last time (vLLM hook `take_events`, after that of its own cache)."""
+        """What happened since the last time (vLLM hook `take_events`, after that of its local prefix cache)."""
         events, self._events = self._events, []
         return events

@@ -13,7 +13,7 @@ SEPARATOR = "\t"
 SCHEDULER = "scheduler"
 """What the label `rank` says of the scheduler's process, which looks up and is no rank."""
 
-OWN_CACHE, MEMORY, DISK, UNKNOWN_TIER = "own_cache", "store_memory", "store_disk", "store_unknown"
+LOCAL_PREFIX_CACHE, MEMORY, DISK, UNKNOWN_TIER = "own_cache", "store_memory", "store_disk", "store_unknown"
 """Values of the label `source`."""
 
 

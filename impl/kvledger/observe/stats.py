@@ -21,7 +21,7 @@ TOLD: dict[str, tuple[Metric, str | tuple[str, ...], int]] = {
     "shared_memory_MiB": (metrics.SHARED_BYTES, "get", 1 << 20),
     "saved_MiB": (metrics.BYTES, "put", 1 << 20),
     "faults": (metrics.FAULTS, "", 1),
-    "from_own_cache": (metrics.HIT_TOKENS, metrics.OWN_CACHE, 1),
+    "from_own_cache": (metrics.HIT_TOKENS, metrics.LOCAL_PREFIX_CACHE, 1),
     "from_store_memory": (metrics.HIT_TOKENS, metrics.MEMORY, 1),
     "from_store_disk": (metrics.HIT_TOKENS, metrics.DISK, 1),
     "from_store_unknown": (metrics.HIT_TOKENS, metrics.UNKNOWN_TIER, 1),

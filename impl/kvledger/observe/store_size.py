@@ -1,4 +1,4 @@
-"""How large a store an engine needs, and how the store compares with the engine's own cache."""
+"""How large a store an engine needs, and how the store compares with the engine's local prefix cache."""
 
 import logging
 import math

@@ -27,7 +27,7 @@ def _has_failed(earlier: Sources, later: Sources) -> bool:
 
 
 def _local_hit(request: "Request", told: int) -> int:
-    """The tokens from vLLM's own cache, at the request's first step.
+    """The tokens from the local prefix cache, at the request's first step.
 
     vLLM has `told` the connectors only of whole blocks, and may have shortened that hit since. It does not update its own
     count after a preemption.

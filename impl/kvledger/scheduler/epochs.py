@@ -65,7 +65,7 @@ class Doubt(enum.IntEnum):
 
     NONE = enum.auto()
     HINT = enum.auto()
-    """vLLM has reset only its own cache, has woken up, or was idle inside a program, which leaves no other sign."""
+    """vLLM has reset only its local prefix cache, has woken up, or was idle inside a program, which leaves no other sign."""
     RESET = enum.auto()
     """A *bare* reset of the connector, which belongs to no pause and to no call."""
     UPDATE = enum.auto()

@@ -1,8 +1,8 @@
 """Passes on what each request has used: to the ranks for the tiers (`worker/transfer/keeper/errands.py`), and to the superseder.
 
-A request counts when it ends, whether its blocks came from vLLM's own cache, from the store, or were computed. It waits for the
-saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks, and an old
-state could go although its successor never arrives.
+A request counts when it ends, whether its blocks came from the local prefix cache, from the store, or were computed. It waits
+for the saves that are open then. Otherwise the files of its last blocks would be newer than the files of its first blocks, and
+an old state could go although its successor never arrives.
 """
 
 from collections import deque

@@ -70,7 +70,7 @@ def test_all_hits_come_from_the_store_and_change_no_answer(family, on_store, tmp
         served.await_idle()
         assert_right(retries, first_turns)
         assert [answer.hit_tokens for answer in retries] == [whole_blocks(len(prompt) - 1) for prompt in PROMPTS]
-        assert served.total(metrics.HIT_TOKENS.full_name, source=metrics.OWN_CACHE) == 0
+        assert served.total(metrics.HIT_TOKENS.full_name, source=metrics.LOCAL_PREFIX_CACHE) == 0
         assert served.total(metrics.FAULTS.full_name) == 0
 
     with model.serving(tmp_path / "with.log", on_store) as served:  # the flag changes no key

@@ -1,4 +1,4 @@
-"""The hit rate of engines with their own caches and one store."""
+"""The hit rate of engines with their local prefix caches and one store."""
 
 import functools
 import math
@@ -36,7 +36,7 @@ class Outcome(NamedTuple):
     fills: bool
     """Whether the trace has filled the store."""
     saved_tokens_per_s: float | None
-    """Beyond the hits of the engines' own caches."""
+    """Beyond the hits of the engines' local prefix caches."""
     memory_reads: Rate
     disk_reads: Rate
 
@@ -65,7 +65,7 @@ class Fleet:
         self._own_hits = array("q", [0]) * traffic.count
         self._own_hit_tokens = 0
         self._caches = Engines(traffic.count)
-        self._play_own_caches(targets, facts_of)
+        self._play_prefix_caches(targets, facts_of)
         self.own_hit_rate = self._own_hit_tokens / max(1, self.tokens)
 
         facts = [facts_of(engine) for engine in traffic.engines]
@@ -74,10 +74,10 @@ class Fleet:
         self._loads = Loads(traffic.overlaps, token_sizes, state_sizes)
         self.can_write_back = any(self._caches.cache_tokens) and not any(state_sizes)
         """Models with states or windows, and engines without a cache, write through under either policy."""
-        endless = self._store(math.inf)
-        self.all_bytes = endless.written[-1]
+        unlimited = self._store(math.inf)
+        self.all_bytes = unlimited.written[-1]
         """What a store holds in the end, if it never evicts."""
-        self.endless = self._outcome("memory", endless, fills=False)
+        self.unlimited = self._outcome("memory", unlimited, fills=False)
         self._memory_room = USABLE["memory"] * facts_of("").memory_bytes
         self._outcomes: dict[tuple[str, float, bool], Outcome] = {}
 
@@ -108,14 +108,14 @@ class Fleet:
     def _write_back_memory_hits(self) -> "array[int]":
         return self._write_back_store(self._memory_room).hits
 
-    def _play_own_caches(self, targets: Sequence[str], facts_of: Callable[[str], Facts]) -> None:
+    def _play_prefix_caches(self, targets: Sequence[str], facts_of: Callable[[str], Facts]) -> None:
         by_engine: defaultdict[str, list[int]] = defaultdict(list)
         for number, engine in enumerate(targets):
             by_engine[engine].append(number)
         done = 0
         for engine, numbers in by_engine.items():
             if facts_of(engine).cache_size:
-                self._play_own_cache(facts_of(engine), numbers, self._overlaps_among(numbers, done))
+                self._play_prefix_cache(facts_of(engine), numbers, self._overlaps_among(numbers, done))
             done += len(numbers)
 
     def _overlaps_among(self, numbers: Sequence[int], done_before: int) -> Overlaps:
@@ -128,7 +128,7 @@ class Fleet:
             lambda done: self._advance((done_before + done) / traffic.count),
         )
 
-    def _play_own_cache(self, facts: Facts, numbers: Sequence[int], overlaps: Overlaps) -> None:
+    def _play_prefix_cache(self, facts: Facts, numbers: Sequence[int], overlaps: Overlaps) -> None:
         token_sizes = array("d", [facts.cache_per_token]) * len(numbers)
         state_sizes = array("d", [facts.cache_per_state]) * len(numbers)
         cache = Cache(Loads(overlaps, token_sizes, state_sizes), facts.cache_size)

@@ -16,14 +16,14 @@ NO_SIZES = (
 
 def simulate(trace: Trace, progress: Progress) -> Tallies:
     knows_model = bool(trace.facts) and all(facts.token_bytes or facts.state_bytes for facts in trace.facts.values())
-    question = Question(token_bytes=None if knows_model else 1)  # an endless store needs no sizes
+    question = Question(token_bytes=None if knows_model else 1)  # an unlimited cache needs no sizes
     scenario = Scenario(trace, question, progress)
     fleet = scenario.fleet(scenario.routing)
     tallies = Tallies(engines=set(scenario.traffic.engines), seconds=scenario.seconds, is_simulated=True)
     tallies.warnings = [*trace.warnings, NO_HITS]
     tallies.whole.requests = len(trace)
     tallies.whole.prompt_tokens = fleet.tokens
-    best = fleet.endless.hit_rate
+    best = fleet.unlimited.hit_rate
     tallies.whole.tokens[Cause.NEW, "or_changed"] = round((1 - best) * fleet.tokens)
     sizes = {"memory": scenario.facts.memory_bytes, "disk": scenario.facts.disk_bytes}
     if knows_model and any(sizes.values()):

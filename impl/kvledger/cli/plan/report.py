@@ -124,12 +124,12 @@ def make_report(scenario: Scenario, sizes: Sequence[int], progress: Progress) ->
         state_bytes=scenario.facts.state_bytes,
         prompt_tokens_per_second=scenario.period.per_second(fleet.tokens),
         hit_rate_without_store=fleet.own_hit_rate,
-        hit_rate_with_endless_store=fleet.endless.hit_rate,
+        hit_rate_with_endless_store=fleet.unlimited.hit_rate,
         write_back_applies=fleet.can_write_back,
         today=today,
         other_routing=other_routing,
         sizes=rows,
-        warnings=list(scenario.warnings(fleet.endless.hit_rate)),
+        warnings=list(scenario.warnings(fleet.unlimited.hit_rate)),
     )
 
 
@@ -142,7 +142,7 @@ def _telling_sizes(fleet: Fleet, today: Today | None, progress: Progress) -> set
 
     unit = today.bytes if today else 1
     size = round(unit * 2.0 ** math.ceil(math.log2(max(1, fleet.all_bytes) / unit)))
-    while size > 1 and hit_rate(size // 2) >= fleet.endless.hit_rate - FLAT > fleet.own_hit_rate:
+    while size > 1 and hit_rate(size // 2) >= fleet.unlimited.hit_rate - FLAT > fleet.own_hit_rate:
         size //= 2
     while size and len(shown) < MOST_ROWS:
         shown.add(size)

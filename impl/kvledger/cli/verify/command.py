@@ -153,8 +153,8 @@ class _Trials:
         computed, *_ = [self._ask(prompt[:length], store_tokens=stored) for length in (*earlier, len(prompt))]
         own = [self._ask(prompt, store_tokens=stored) for _ in range(OWN_HITS)]
         self.engine.wait_for_saves()
-        loaded = {tier: self._load(prompt, tier, own[-1].from_own_cache) for tier in self.tiers}
-        other_prefix = self._ask(with_other_prefix(prompt, own[-1].from_own_cache, self.shape))
+        loaded = {tier: self._load(prompt, tier, own[-1].from_prefix_cache) for tier in self.tiers}
+        other_prefix = self._ask(with_other_prefix(prompt, own[-1].from_prefix_cache, self.shape))
         return Trial(
             name=name,
             engine=self.number,
@@ -170,7 +170,7 @@ class _Trials:
         if not self.shape.has_draft:
             return len(prompt)
         self._ask(prompt)
-        return self._ask(prompt).from_own_cache
+        return self._ask(prompt).from_prefix_cache
 
     def _load(self, prompt: list[int], tier: str, length: int) -> list[Answer]:
         answers: list[Answer] = []

@@ -168,7 +168,7 @@ class Engine:
             logprobs=logprobs,
             first_token_s=first_token_s - max(rank["seconds"] for rank in ranks),
             computed=counted["local_compute"],
-            from_own_cache=counted["local_cache_hit"],
+            from_prefix_cache=counted["local_cache_hit"],
             from_store=from_store,
             from_tiers=from_tiers,
             held=[{name: Layer.from_rank(said) for name, said in rank["layers"].items()} for rank in ranks],

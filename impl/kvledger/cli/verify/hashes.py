@@ -33,7 +33,7 @@ Held = Sequence[dict[str, Layer]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WrongBlocks:
-    """The blocks of one layer that a tier has filled with other bytes than vLLM's own cache had."""
+    """The blocks of one layer that a tier has filled with other bytes than the local prefix cache had."""
 
     tier: str
     """Either `memory` or `disk`."""

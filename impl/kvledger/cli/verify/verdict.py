@@ -36,7 +36,7 @@ class Answer:
     """For each position: the log probabilities of the likeliest tokens."""
     first_token_s: float
     computed: int
-    from_own_cache: int
+    from_prefix_cache: int
     from_store: int
     from_tiers: dict[str, int]
     """kvledger's count of the tokens that each tier gave."""
@@ -102,13 +102,13 @@ def distance(one: Answer, other: Answer) -> float:
 
 def own_hits(answers: Sequence[Answer]) -> list[Answer]:
     """The answers whose hit came from vLLM's cache alone, and is as long as the last hit. A first hit may be shorter."""
-    length = answers[-1].from_own_cache
-    return [answer for answer in answers if answer.from_own_cache == length > 0 and not answer.from_store]
+    length = answers[-1].from_prefix_cache
+    return [answer for answer in answers if answer.from_prefix_cache == length > 0 and not answer.from_store]
 
 
 def store_hits(answers: Sequence[Answer], tier: str, length: int) -> list[Answer]:
     """The answers whose hit came from this tier alone, and has this length."""
-    whole = [answer for answer in answers if answer.from_store == length > 0 and not answer.from_own_cache]
+    whole = [answer for answer in answers if answer.from_store == length > 0 and not answer.from_prefix_cache]
     return [answer for answer in whole if answer.from_tiers[tier] == length]
 
 
@@ -124,7 +124,7 @@ def tolerance(trials: Sequence[Trial]) -> float:
 
 def judge(trial: Trial, allowed: float) -> Result:
     """A trial passes only if all kinds of hits came, had one length and the same bytes, and answer alike within `allowed`."""
-    own, length = own_hits(trial.own), trial.own[-1].from_own_cache
+    own, length = own_hits(trial.own), trial.own[-1].from_prefix_cache
     by_tier = {tier: store_hits(answers, tier, length) for tier, answers in trial.loaded.items()}
     loaded = [answer for answers in by_tier.values() for answer in answers] if own else []
     wrong = []
@@ -159,7 +159,7 @@ def judge(trial: Trial, allowed: float) -> Result:
 
 
 def _no_reference(trial: Trial, own: list[Answer]) -> tuple[Verdict, str] | None:
-    if trial.computed.from_own_cache or trial.computed.from_store:
+    if trial.computed.from_prefix_cache or trial.computed.from_store:
         return (
             Verdict.NOT_CHECKED,
             "the first request already had a hit, so the local prefix cache may hold bytes of the store",

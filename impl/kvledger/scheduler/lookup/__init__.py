@@ -1,4 +1,4 @@
-"""Finds out how much of a prompt the store has beyond vLLM's own cache, and decides whether to load it.
+"""Finds out how much of a prompt the store has beyond the local prefix cache, and decides whether to load it.
 
 The scheduler side calls only `hits.Hits` for each request. A lookup passes these files:
 

@@ -27,7 +27,7 @@ class PendingLookup:
     first: int
     lookup: Lookup
     local: int
-    """How many of the request's blocks vLLM's own cache has. This is a guess until vLLM asks for the hit."""
+    """How many of the request's blocks the local prefix cache has. This is a guess until vLLM asks for the hit."""
     noted: bool = False
     """Whether `Hits` has told the ledger which blocks the lookup missed."""
     was_awaited: bool = False
@@ -46,7 +46,7 @@ class PendingLookup:
         return self.probe or self.lookup
 
     def fits(self, local: int, epoch: str, really_now: float) -> bool:
-        """Whether this lookup can still serve the request, of which vLLM's own cache has `local` blocks now."""
+        """Whether this lookup can still serve the request, of which the local prefix cache has `local` blocks now."""
         return (
             self.preemptions == self.request.num_preemptions
             and self.first <= local

@@ -228,7 +228,7 @@ class Hits:
         return STOP
 
     def _blocks_for(self, request: "Request") -> int:
-        """The most free blocks that the request takes. The blocks of its hit in vLLM's own cache may be free, too."""
+        """The most free blocks that the request takes. The blocks of its hit in the local prefix cache may be free, too."""
         return min(self._plan.begun(request.num_tokens), self._plan.max_blocks_per_request)
 
     def _offer(self, state: HitState, num_computed_tokens: int, accepted: int) -> Offer:
@@ -258,7 +258,7 @@ class Hits:
         self._note(asked, names)
         if asked.lookup.reach > asked.lookup.found:
             # The store has more full-attention blocks than the hit can use, so another prompt shares these tokens.
-            # vLLM has set the boundary from its own cache alone. Moving it lets the next such prompt hit all shared tokens.
+            # vLLM has set the boundary by the local prefix cache alone. Moving it lets the next such prompt hit all shared tokens.
             shared = self._plan.end(asked.first + asked.lookup.reach)
             keep_state_at(request, max(request.shared_prefix_boundary, shared))
         tokens = asked.tokens(self._plan)

@@ -1,7 +1,7 @@
 """Lets a request wait while another request loads the same blocks, so that the blocks are loaded only once.
 
-vLLM puts loaded blocks into its own cache only when the load has ended. A second request that loaded at once would move the
-same bytes into other blocks. The model allows an admission to wait at any time; here the wait has a limit.
+vLLM puts loaded blocks into its local prefix cache only when the load has ended. A second request that loaded at once would
+move the same bytes into other blocks. The model allows an admission to wait at any time; here the wait has a limit.
 """
 
 from collections.abc import Sequence

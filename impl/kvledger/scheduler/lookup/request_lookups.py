@@ -4,8 +4,8 @@ The lookups of all new requests start together, when vLLM first asks for a hit o
 wakes the lookup thread once, and most answers are ready when vLLM asks for them. A lookup starts at its request's
 arrival only if that lets a prefetch begin earlier.
 
-vLLM says how much of a prompt its own cache has only when it asks for a hit. An early lookup therefore guesses where that part
-ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
+vLLM says how much of a prompt its local prefix cache has only when it asks for a hit. An early lookup therefore guesses where
+that part ends, and begins there. If the guess was too high, or the lookup ended within vLLM's part, the request gets a new lookup.
 
 Any engine may save the missed block while the request waits. So an old miss is *probed* with one question for that block.
 """
@@ -232,7 +232,7 @@ class RequestLookups:
                 self._ask(state, names, local, most)
 
     def _seems_local(self, request: "Request", last: int) -> int:
-        """Guess how many of the request's first `last` blocks vLLM's own cache has.
+        """Guess how many of the request's first `last` blocks the local prefix cache has.
 
         vLLM evicts the end of a prompt first. So the cached blocks are usually a prefix, and a binary search finds its end.
         """

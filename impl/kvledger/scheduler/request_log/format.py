@@ -38,7 +38,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     state_bytes: Amount = 0
     """What a prompt's end adds: windows and recurrent states."""
     cache_size: Amount = 0
-    """Of vLLM's own cache, in the unit of the next two fields."""
+    """Of the local prefix cache, in the unit of the next two fields."""
     cache_per_token: Amount = 0
     cache_per_state: Amount = 0
     memory_bytes: Amount = 0

@@ -98,11 +98,11 @@ def test_a_small_store_evicts(fleets, store_tokens):
 def test_evictions_and_changes_are_told_apart_in_one_record(fleets):
     report = agents(fleets(store_tokens=15_000), dropped_reasoning).explain()
     unavoidable = agents(fleets()).computed
-    in_endless_store = agents(fleets(), dropped_reasoning).computed
+    in_unlimited_cache = agents(fleets(), dropped_reasoning).computed
     right = {
         "new": unavoidable,
-        "changed": in_endless_store - unavoidable,
-        "evicted": report["computed_tokens"] - in_endless_store,
+        "changed": in_unlimited_cache - unavoidable,
+        "evicted": report["computed_tokens"] - in_unlimited_cache,
     }
     assert tokens_of(report) == pytest.approx(right, abs=0.02 * report["computed_tokens"])
 

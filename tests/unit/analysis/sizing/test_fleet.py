@@ -38,7 +38,7 @@ def test_the_warm_up_is_not_counted(warm_up, hit_rate, written_per_s):
 
 
 def test_prompts_without_tokens_hit_nothing():
-    assert fleet([b"a", b""], first=1).endless.hit_rate == 0
+    assert fleet([b"a", b""], first=1).unlimited.hit_rate == 0
 
 
 @pytest.mark.parametrize(("engine", "engines"), [("", 3), ("named", 1)])

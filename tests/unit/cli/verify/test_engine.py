@@ -69,7 +69,7 @@ def test_the_warm_up_of_each_engine_is_in_no_row_and_saves_nothing(has_draft):
         """Each data parallel engine compiles during its first request."""
         seconds = 0.1 if any(number == engine for number, *_ in asked) else 47.0
         asked.append((engine, prompt[0], load, store_tokens))
-        counts = {"computed": len(prompt), "from_own_cache": 0, "from_store": 0, "from_tiers": {MEMORY: 0, DISK: 0}}
+        counts = {"computed": len(prompt), "from_prefix_cache": 0, "from_store": 0, "from_tiers": {MEMORY: 0, DISK: 0}}
         return Answer(tokens=[1], logprobs=[{1: 0.0}], first_token_s=seconds, held=[], **counts)
 
     sizes = {"block": 32, "hit_unit": 32, "max_model_len": 999, "step_tokens": 256, "vocabulary": 9999}

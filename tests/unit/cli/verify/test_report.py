@@ -38,7 +38,7 @@ def answer(*, own=0, store=0, disk=0, error=0.0, chance=None, held=None):
         likeliest = sorted(scores, key=scores.get, reverse=True)[:10]
         tokens.append(likeliest[0])
         logprobs.append({token: scores[token] for token in likeliest})
-    counts = {"computed": PROMPT - own - store, "from_own_cache": own, "from_store": store}
+    counts = {"computed": PROMPT - own - store, "from_prefix_cache": own, "from_store": store}
     counts |= {"from_tiers": {MEMORY: store - disk, DISK: disk}, "held": held or ranks(layer())}
     return Answer(tokens=tokens, logprobs=logprobs, first_token_s=0.02 if store else 0.5, **counts)
 
