@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
-from kvledger.scheduler.copy_check import CopyCheck
+from kvledger.scheduler.replication_check import CopyCheck
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.side import RankSide
 

@@ -2,7 +2,7 @@
 
 A rank that is no copy has its own *share*: other heads, other tokens, or its part of a recurrent state. If a share is taken for
 a copy, ranks load each other's bytes. So ranks count as copies only if vLLM's facts show that for every layer of the group, and
-`scheduler/copy_check.py` tests the result on real KV. Spec: `Replicas` of `Copies`.
+`scheduler/replication_check.py` tests the result on real KV. Spec: `Replicas` of `Copies`.
 """
 
 import math

@@ -45,7 +45,6 @@ from kvledger.protocol.views import SideView
 from kvledger.runtime.clock import real_time
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
-from kvledger.scheduler.copy_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.epochs import Epoch
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
@@ -54,6 +53,7 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.part import Part
 from kvledger.scheduler.problems import HeardProblems
+from kvledger.scheduler.replication_check import NOT_COPIES, CopyCheck
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.saves import Handed, Saves

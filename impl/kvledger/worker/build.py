@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
 
-from kvledger.cache.copies import check_copies
+from kvledger.cache.block_copy import check_copies
 from kvledger.cache.floats import Floats
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layers import stored_layers

@@ -1,4 +1,4 @@
-"""Along every edge of `spec/models/Copies.tla`, `scheduler/copy_check.py` and the keys decide as the model does."""
+"""Along every edge of `spec/models/Copies.tla`, `scheduler/replication_check.py` and the keys decide as the model does."""
 
 import copy
 from collections import deque
@@ -11,7 +11,7 @@ from conformance.tla import graph, tlc
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.keys import KeySpace, mark, parse_key
 from kvledger.protocol import Job, Kind
-from kvledger.scheduler.copy_check import CopyCheck
+from kvledger.scheduler.replication_check import CopyCheck
 from tests.support import plans
 
 GROUPS = {"kv": 0, "state": 1}

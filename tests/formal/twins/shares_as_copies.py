@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from unittest import mock
 
 from kvledger.cache import plan
-from kvledger.scheduler.copy_check import CopyCheck
+from kvledger.scheduler.replication_check import CopyCheck
 
 _replicas_of_group = plan.replicas_of_group
 _make_check = CopyCheck.__init__

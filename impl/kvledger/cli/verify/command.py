@@ -23,7 +23,7 @@ from kvledger.cli.verify.store import Store
 from kvledger.cli.verify.verdict import DISK, MEMORY, STORE_HITS, Answer, Trial, Verdict, store_hits
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
-from kvledger.scheduler.copy_check import NOT_COPIES
+from kvledger.scheduler.replication_check import NOT_COPIES
 from kvledger.settings.config import EXTRA_CONFIG
 from kvledger.settings.place import decided
 

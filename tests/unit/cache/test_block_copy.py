@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from kvledger.cache.copies import check_copies
+from kvledger.cache.block_copy import check_copies
 from tests.support.releases import since, until
 from tests.unit.refusals import refuses
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.errors import ProtocolError
-from kvledger.scheduler.copy_check import BLANK_SAMPLES, CopyCheck
+from kvledger.scheduler.replication_check import BLANK_SAMPLES, CopyCheck
 from tests.support import plans
 
 TABLES = [[11, 12, 13, 14], [0, 0, 23, 24]]
