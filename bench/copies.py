@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
-from kvledger.scheduler.replication_check import CopyCheck
+from kvledger.scheduler.replication_check import ReplicationCheck
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.worker.side import RankSide
 
 CHECK = (
     (SchedulerSide, "_choose_samples"),
     (SchedulerSide, "compare_copies"),
-    (CopyCheck, "sort"),
+    (ReplicationCheck, "sort"),
     (RankSide, "_answer_samples"),
 )
 """All methods that a step calls for the comparison."""

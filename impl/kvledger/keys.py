@@ -191,7 +191,7 @@ class Form(NamedTuple):
             start = f"{space_name}@r{space.shard_of(space.group, shard)}{divided}@g{space.group}@"
             return [start + name.hex() for name in names]
         start = f"{space_name}@r{shard}{divided}@g"
-        starts = {group: f"{space_name}@r{space.shard_of(group, shard)}{divided}@g" for group, _ in space.copies}
+        starts = {group: f"{space_name}@r{space.shard_of(group, shard)}{divided}@g" for group, _ in space.replicas}
         return [f"{starts.get(name[-1], start)}{name[-1]}@{name[:-1].hex()}" for name in names]
 
 
@@ -226,7 +226,7 @@ class KeySpace:
     """The format that this engine writes."""
     reads_old: bool = False
     """Whether lookups also find objects of format 1."""
-    copies: tuple[tuple[int, int], ...] = ()
+    replicas: tuple[tuple[int, int], ...] = ()
     """Each group in which several shards, one after the other, have the same bytes; and how many shards do."""
     secrets: tuple[Secret, ...] = ()
     """With format 4: the secret that writes, and perhaps an old secret that only reads."""
@@ -246,16 +246,16 @@ class KeySpace:
         """What the scheduler and the ranks of one engine must have in common."""
         return WITH_SECRET.join([self.namespace + self.tenant, *(secret.fingerprint for secret in self.secrets)])
 
-    def copies_in(self, group: int) -> int:
+    def replicas_in(self, group: int) -> int:
         """How many shards have the same bytes in this group."""
-        return next((count for index, count in self.copies if index == group), 1)
+        return next((count for index, count in self.replicas if index == group), 1)
 
     def shard_of(self, group: int, shard: int) -> int:
         """The shard number in the keys of this group: that of the first shard with the same bytes.
 
         Earlier releases stored such a group for every shard. With this rule their objects are still found (model `Copies`).
         """
-        return shard - shard % self.copies_in(group) if self.copies else shard
+        return shard - shard % self.replicas_in(group) if self.replicas else shard
 
     def group_of(self, name: bytes) -> int:
         """The cache group of a block."""
@@ -312,7 +312,7 @@ class KeySpace:
 
     def note_keys(self, note: Note, hashes: Iterable[bytes], epoch: str) -> list[str]:
         """The key of this note at each of vLLM's hashes. Engines of all tensor parallel sizes share their notes."""
-        return replace(self, group=int(note), heads=None, copies=()).object_keys(shard=0, names=hashes, epoch=epoch)
+        return replace(self, group=int(note), heads=None, replicas=()).object_keys(shard=0, names=hashes, epoch=epoch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,7 +25,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
     joined: Joined
     namespace: str
     replicas: tuple[int, ...] = ()
-    """For each stored cache group, how many ranks count as copies."""
+    """For each stored cache group, how many ranks count as replicas."""
 
     def check_secrets(self, of_scheduler: str) -> None:
         """Raise ConfigError if this rank would encrypt its objects with another secret than the scheduler's, or with none."""
@@ -42,7 +42,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
             raise UnsupportedError(
                 "store_copies_once",
                 True,
-                f"this rank counts {list(self.replicas)} ranks as copies in its cache groups, and the scheduler "
+                f"this rank counts {list(self.replicas)} ranks as replicas in its cache groups, and the scheduler "
                 f"{list(of_scheduler)}; set store_copies_once to false, and report the model",
                 f"a rank on {self.joined.place.host}",
             )

@@ -54,7 +54,7 @@ def test_names_stay_what_they_are():
 
 
 @pytest.mark.parametrize("note", Note)
-@pytest.mark.parametrize("fields", [{}, {"heads": Heads(4, 2), "group": None, "copies": ((0, 2),)}])
+@pytest.mark.parametrize("fields", [{}, {"heads": Heads(4, 2), "group": None, "replicas": ((0, 2),)}])
 def test_a_note_has_the_same_key_in_engines_of_all_sizes_and_is_told_from_a_block(note, fields):
     keys = KeySpace(namespace="n", **fields)
     (key,) = keys.note_keys(note, [b"\x07"], "e")
@@ -194,7 +194,7 @@ def test_one_prompt_has_unrelated_hashes_under_each_secret_model_prefix_and_epoc
 
 
 def test_a_marked_name_keeps_its_group_under_a_secret():
-    marked = encrypted(FIRST, group=None, copies=((1, 2),)).object_keys(
+    marked = encrypted(FIRST, group=None, replicas=((1, 2),)).object_keys(
         shard=3, names=[b"hash" + mark(0), b"hash" + mark(1)]
     )
     assert marked == [
@@ -247,7 +247,7 @@ def test_the_agreement_names_the_fingerprint():
 
 @pytest.mark.parametrize(("group", "shards"), [(1, [0, 0, 2, 2]), (2, [0, 1, 2, 3])])
 def test_only_in_a_group_with_copies_do_shards_share_a_key(group, shards):
-    space = KeySpace(namespace="llama", group=group, copies=((1, 2),))
+    space = KeySpace(namespace="llama", group=group, replicas=((1, 2),))
     assert [parse_key(space.object_key(shard=shard, name=b"a")).shard for shard in range(4)] == shards
 
 

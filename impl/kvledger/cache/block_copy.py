@@ -16,7 +16,7 @@ SOURCE, TARGET = 1, 2
 """Blocks for the trial; 0 is vLLM's null block."""
 
 
-def check_copies(kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> None:
+def check_block_copy(kv_caches: Mapping[str, torch.Tensor], num_blocks: int) -> None:
     """Copy one block as vLLM would, and look at all of it. The two blocks are zero afterwards.
 
     Raises:

@@ -81,7 +81,7 @@ class GroupPlan:
     replicas: int = 1
     """Ranks, one after the other, that have one shard number in keys. They hold the same bytes of every group.
 
-    A group may have more copies than that. Stored keys depend on this number."""
+    A group may have more replicas than that. Stored keys depend on this number."""
     other_layers: frozenset[str] = frozenset()
     """Layers of groups that nobody stores, because vLLM makes what they hold anew."""
     other_groups: int = 0
@@ -105,12 +105,12 @@ class GroupPlan:
 
     @property
     def num_shards(self) -> int:
-        """The shard numbers that keys may have. A block of a group with more copies uses only some of them."""
+        """The shard numbers that keys may have. A block of a group with more replicas uses only some of them."""
         return self.num_ranks // self.replicas
 
     @property
-    def copies(self) -> tuple[tuple[int, int], ...]:
-        """For `KeySpace.copies`: each group in which several shards are the same, and how many are."""
+    def group_replicas(self) -> tuple[tuple[int, int], ...]:
+        """For `KeySpace.replicas`: each group in which several shards are the same, and how many are."""
         return tuple((g.index, g.replicas // self.replicas) for g in self.groups if g.replicas > self.replicas)
 
     @property
@@ -121,7 +121,7 @@ class GroupPlan:
         return self.shard_bytes * objects // max(1, len(places))
 
     def with_replicas(self, replicas: int) -> "GroupPlan":
-        """The plan in which so many ranks count as copies, in every group."""
+        """The plan in which so many ranks count as replicas, in every group."""
         return replace(self, replicas=replicas, groups=tuple(replace(g, replicas=replicas) for g in self.groups))
 
     def for_request(self, tokens: int) -> "GroupPlan":

@@ -1,8 +1,8 @@
-"""Which ranks hold the same bytes of a cache group. Such ranks are *copies*, and store each block once between them.
+"""Which ranks hold the same bytes of a cache group. Such ranks have *replicated KV*, and save each block once between them.
 
-A rank that is no copy has its own *share*: other heads, other tokens, or its part of a recurrent state. If a share is taken for
-a copy, ranks load each other's bytes. So ranks count as copies only if vLLM's facts show that for every layer of the group, and
-`scheduler/replication_check.py` tests the result on real KV. Spec: `Replicas` of `Copies`.
+A rank that is no replica has its own *share*: other heads, other tokens, or its part of a recurrent state. If a share is taken for
+a replica, ranks load each other's bytes. So ranks count as replicas only if vLLM's facts show that for every layer of the
+group, and `scheduler/replication_check.py` tests the result on real KV. Spec: `Replicas` of `Copies`.
 """
 
 import math
@@ -45,8 +45,8 @@ def replicas_of_group(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig
     if tp == 1 or divides_tokens or not _knows_every_layer(vllm_config, kv_cache_config, group):
         return replicas(parallel, 1)
     shard_counts = [count for layer in group.layer_kinds for count in _shard_counts(vllm_config, layer, tp)]
-    copies = [tp // count if tp % count == 0 else 1 for count in shard_counts]
-    return replicas(parallel, math.gcd(*copies))
+    counts = [tp // count if tp % count == 0 else 1 for count in shard_counts]
+    return replicas(parallel, math.gcd(*counts))
 
 
 def _knows_every_layer(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig", group: CacheGroup) -> bool:

@@ -50,7 +50,7 @@ class Sample(NamedTuple):
 
 
 def differing_layer(first: Sample, second: Sample) -> str | None:
-    """The name of the first layer in which the two ranks hold different values; None if they are copies."""
+    """The name of the first layer in which the two ranks hold different values; None if their KV is replicated."""
     if [layer.name for layer in first.layers] != [layer.name for layer in second.layers]:
         return "the list of layers"
     pairs = zip(first.layers, second.layers, strict=True)

@@ -53,7 +53,7 @@ def share_heads(
     if not obstacle and any(group.replicas % (ranks // shards) for group in plan.groups):
         # With as many ranks as heads, a recurrent state passes here. Its shape is in the namespace, so no other size reads it.
         obstacle = (
-            "ranks with the same KV head do not count as copies in every cache group (recurrent state, layers with more "
+            "ranks with the same KV head do not count as replicas in every cache group (recurrent state, layers with more "
             "heads, or store_copies_once: false)"
         )
     if not obstacle:

@@ -46,7 +46,7 @@ class Namespace:
     shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
     """By cache group and block hash: how many shards there are, by the key's beginning and by the writer's number of shards."""
     ranks: dict[tuple[int, int], set[int]] = field(default_factory=lambda: defaultdict(set))
-    """Shards that are seen at all, by cache group and that number. A group whose ranks are copies has fewer shards."""
+    """Shards that are seen at all, by cache group and that number. A group with replicated KV has fewer shards."""
 
     @property
     def whole(self) -> int:

@@ -247,7 +247,7 @@ def build_keys(
         tenant=tenant_tag(settings.tenant_id),
         group=group,
         heads=heads,
-        copies=plan.copies,
+        replicas=plan.group_replicas,
         format=_format(storage),
         reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
         secrets=secrets,

@@ -1,4 +1,4 @@
-"""Checks on real KV that ranks with replicated KV, which the code calls *copies*, do hold the same bytes.
+"""Checks on real KV that ranks with replicated KV do hold the same bytes.
 
 Such ranks share one object for each block. vLLM's configuration says which ranks they are, and this check protects
 models for which that is wrong.
@@ -21,7 +21,7 @@ from kvledger.protocol import NO_BLOCK, Job
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
-NOT_COPIES = "ranks are not copies"
+NOT_REPLICATED = "ranks are not copies"
 """The name of the fault."""
 BLANK_SAMPLES = 3
 """Zeros prove nothing, so the group is asked again. If so many computed blocks have only zeros, the model writes nothing else:
@@ -30,7 +30,7 @@ TAIL_SHARE = 16
 """A tail may be saved before any block is full. So a step that writes a 16th of a block is sampled, too: about 64 values."""
 
 
-class CopyCheck:
+class ReplicationCheck:
     """Asks the ranks for samples of each replicated cache group, and holds the group's saves back until the samples agree.
 
     `group_of` gives the cache group of a block's name.
@@ -40,7 +40,7 @@ class CopyCheck:
         self._plan = plan
         self._group_of = group_of
         self._open = {group.index: group for group in plan.groups if group.replicas > 1}
-        """Groups of copies that no step is asking about, and that have not passed."""
+        """Groups with replicated KV that no step is asking about, and that have not passed."""
         self._asked: dict[int, tuple[Group, dict[int, Sample]]] = {}
         """Groups whose samples are on their way, with the samples so far by rank."""
         self._blank = dict.fromkeys(self._open, 0)
@@ -66,7 +66,7 @@ class CopyCheck:
     def choose(self, request: "Request", scheduled: int, tables: Sequence[Sequence[int]]) -> list[tuple[int, int]]:
         """The groups and blocks to sample after a step that computes so many tokens of this request.
 
-        A loaded block would prove nothing, because copies load the same object. So only a block counts that the step fills.
+        A loaded block would prove nothing, because these ranks load the same object. So only a block counts that the step fills.
         """
         end = request.num_computed_tokens + scheduled
         # vLLM may run the last tokens of a hit through the model again, and does not write their blocks then.

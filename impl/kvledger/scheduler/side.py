@@ -53,7 +53,7 @@ from kvledger.scheduler.lookup.request_lookups import RequestLookups
 from kvledger.scheduler.lookup.service import LookupService
 from kvledger.scheduler.part import Part
 from kvledger.scheduler.problems import HeardProblems
-from kvledger.scheduler.replication_check import NOT_COPIES, CopyCheck
+from kvledger.scheduler.replication_check import NOT_REPLICATED, ReplicationCheck
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.saves import Handed, Saves
@@ -134,7 +134,7 @@ class SchedulerSide:
         self.tiers = store.tiers
         self._clock = clock
         self._stopped_kinds = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
-        """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or a failed `CopyCheck`."""
+        """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or ranks that differ."""
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions(requests=self._requests)
         self._arrivals = itertools.count()
@@ -153,7 +153,7 @@ class SchedulerSide:
         self.heard_problems = HeardProblems()
         self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)
-        self._copy_check = CopyCheck(plan, keys.group_of)
+        self._replication_check = ReplicationCheck(plan, keys.group_of)
         asked = None if lookups is None else RequestLookups(context, lookups)
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
@@ -177,7 +177,7 @@ class SchedulerSide:
             self._admissions,
             self._hits,
             self._lookups,
-            self._copy_check,
+            self._replication_check,
             self._write_back,
             self._weights,
             self._upkeep,
@@ -379,8 +379,8 @@ class SchedulerSide:
         self._upkeep.scheduled(output, stores, self._admissions)
         if loads or stores or unproven:
             self.observer.step([*loads, *stores, *unproven], now)
-        samples = self._choose_samples(output) if self._copy_check.wants_blocks else ()
-        stores, dropped = self._copy_check.sort(stores)
+        samples = self._choose_samples(output) if self._replication_check.wants_blocks else ()
+        stores, dropped = self._replication_check.sort(stores)
         if dropped or unproven:
             self._drop([*dropped, *unproven])
         early_loads = self.early_loads.among(loads, output, previous_in_flight=self.confirmed.awaits_output)
@@ -408,7 +408,7 @@ class SchedulerSide:
         chosen: list[tuple[int, int]] = []
         for request_id, scheduled in output.num_scheduled_tokens.items():
             if (admission := self._admissions.get(request_id)) is not None:
-                chosen += self._copy_check.choose(admission.request, scheduled, self.blocks.tables(request_id))
+                chosen += self._replication_check.choose(admission.request, scheduled, self.blocks.tables(request_id))
         return tuple(chosen)
 
     def _drop(self, stores: Sequence[Job]) -> None:
@@ -465,17 +465,17 @@ class SchedulerSide:
         """Compare this step's samples from ranks with replicated KV. If they differ, the engine stops all saves and loads."""
         if not samples:
             return
-        known_before = self._copy_check.difference
-        self._copy_check.answer(samples)
-        if self._copy_check.difference and not known_before:
+        known_before = self._replication_check.difference
+        self._replication_check.answer(samples)
+        if self._replication_check.difference and not known_before:
             self._stopped_kinds = frozenset(Kind)
             self.heard_problems.lasting.add(cache_state.RANKS_DIFFER)
             meaning = (
-                f"{self._copy_check.difference}, although vLLM's configuration makes them copies. This engine has "
+                f"{self._replication_check.difference}, although vLLM's configuration replicates their KV. This engine has "
                 "stored nothing of that group, and neither stores nor loads any more. Restart it with "
                 "store_copies_once: false, and report the model"
             )
-            self.observer.faults.record(NOT_COPIES, meaning, level=logging.ERROR)
+            self.observer.faults.record(NOT_REPLICATED, meaning, level=logging.ERROR)
 
     def found_nan(self, nan_blocks: Iterable[tuple[int, int]]) -> None:
         """The saves in which ranks have found NaN, each with the block's position. Call this before `apply_reports`."""
@@ -677,7 +677,7 @@ class SchedulerSide:
         While this holds, vLLM makes steps even without requests (`EmptyStep`).
         """
         has_news = bool(self._saves.discard) or self._upkeep.has_uses or self._hits.prefetches.have_news
-        return self._ledger.has_open_jobs() or has_news or self._copy_check.awaits_samples
+        return self._ledger.has_open_jobs() or has_news or self._replication_check.awaits_samples
 
     def _most_saved(self, request: "Request") -> int:
         return 0 if Kind.STORE in self._stopped_kinds or self._ledger.mute else self._saves.most_tokens(request)

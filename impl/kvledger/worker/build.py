@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tensor_model_parallel_rank
 
-from kvledger.cache.block_copy import check_copies
+from kvledger.cache.block_copy import check_block_copy
 from kvledger.cache.floats import Floats
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.layers import stored_layers
@@ -122,7 +122,7 @@ def register_caches(
     storage, keys = side.parts.storage, side.parts.keys
     stored = stored_layers(plan, kv_caches, keys.heads.per_shard if keys.heads is not None else 1)
     if plan.core_unit:
-        check_copies(kv_caches, plan.num_blocks)
+        check_block_copy(kv_caches, plan.num_blocks)
     if storage.is_direct:
         for device_type in {tensor.device.type for layers in stored.values() for tensor in layers.values()}:
             check_allocator(

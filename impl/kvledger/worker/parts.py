@@ -146,9 +146,9 @@ class RankParts:
             layouts=layouts,
             checksum=make_checksum(self.keys, shard, integrity),
             old_checksum=make_checksum(replace(self.keys, format=1, secrets=()), shard, integrity),
-            checksums_of_copies={
+            checksums_of_replicas={
                 group: make_checksum(self.keys, self.keys.shard_of(group, shard), integrity)
-                for group, _ in self.keys.copies
+                for group, _ in self.keys.replicas
             },
             key_space=self.keys,
             rank=self.rank,

@@ -267,7 +267,7 @@ class RankSide:
             self._results.samples.append(Sample(group, self._rank, layers))
 
     def _sample(self, group: int, block_id: int) -> tuple[LayerSample, ...]:
-        """Read a sample of a block for `CopyCheck`. This waits for the device, twice for each group.
+        """Read a sample of a block for `ReplicationCheck`. This waits for the device, twice for each group.
 
         The block needs no pin, because no later step has begun.
         """

@@ -11,7 +11,7 @@ from conformance.tla import graph, tlc
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.keys import KeySpace, mark, parse_key
 from kvledger.protocol import Job, Kind
-from kvledger.scheduler.replication_check import CopyCheck
+from kvledger.scheduler.replication_check import ReplicationCheck
 from tests.support import plans
 
 GROUPS = {"kv": 0, "state": 1}
@@ -74,7 +74,7 @@ def agrees(check, state):
 
 def puts_under_the_same_key(before, after):
     """Whether the object of a `Put` has the shard number that the code gives all ranks that count as its copies."""
-    keys = KeySpace(namespace="n", group=None, copies=plan_of(before).copies)
+    keys = KeySpace(namespace="n", group=None, replicas=plan_of(before).group_replicas)
     changed = [(g, s) for g in GROUPS for s in range(RANKS) if before["store"][g][s] != after["store"][g][s]]
     ((name, shard),) = changed
     copies, block = range(shard, shard + before["facts"][name]), b"hash" + mark(GROUPS[name])
@@ -82,7 +82,7 @@ def puts_under_the_same_key(before, after):
 
 
 def differences(model):
-    checks = {name: CopyCheck(plan_of(model.state(name)), lambda block: block[-1]) for name in model.initial}
+    checks = {name: ReplicationCheck(plan_of(model.state(name)), lambda block: block[-1]) for name in model.initial}
     waiting = deque(checks)
     while waiting:
         source = waiting.popleft()

@@ -1,14 +1,14 @@
-"""The fault of 0.3.0, put back: with more ranks than KV heads, neighbours count as copies in every cache group."""
+"""The fault of 0.3.0, put back: with more ranks than KV heads, neighbours count as replicas in every cache group."""
 
 import contextlib
 from collections.abc import Iterator
 from unittest import mock
 
 from kvledger.cache import plan
-from kvledger.scheduler.replication_check import CopyCheck
+from kvledger.scheduler.replication_check import ReplicationCheck
 
 _replicas_of_group = plan.replicas_of_group
-_make_check = CopyCheck.__init__
+_make_check = ReplicationCheck.__init__
 
 
 def _by_the_kv_heads(vllm_config, kv_cache_config, group):
@@ -29,5 +29,5 @@ def put_back(*, checked: bool) -> Iterator[None]:
     with contextlib.ExitStack() as patches:
         patches.enter_context(mock.patch.object(plan, "replicas_of_group", _by_the_kv_heads))
         if not checked:
-            patches.enter_context(mock.patch.object(CopyCheck, "__init__", _check_nothing))
+            patches.enter_context(mock.patch.object(ReplicationCheck, "__init__", _check_nothing))
         yield

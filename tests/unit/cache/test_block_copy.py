@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from kvledger.cache.block_copy import check_copies
+from kvledger.cache.block_copy import check_block_copy
 from tests.support.releases import since, until
 from tests.unit.refusals import refuses
 
@@ -23,12 +23,12 @@ def overlaid(*pages: int) -> dict[str, torch.Tensor]:
 @until(33)
 def test_a_vllm_that_copies_a_part_of_a_block_is_refused():
     with refuses("prefix_match_unit", naming="layers.1.attn"):
-        check_copies(overlaid(16, PAGE), BLOCKS)
+        check_block_copy(overlaid(16, PAGE), BLOCKS)
 
 
 @pytest.mark.parametrize("pages", [(PAGE, 16), (PAGE, PAGE), pytest.param((16, PAGE), marks=since(34))])
 def test_one_that_copies_all_of_it_is_not(pages):
     caches = overlaid(*pages)
     others = {name: cache[3:].clone() for name, cache in caches.items()}
-    check_copies(caches, BLOCKS)
+    check_block_copy(caches, BLOCKS)
     assert all(torch.equal(cache[3:], others[name]) for name, cache in caches.items())

@@ -312,10 +312,10 @@ def test_a_group_with_more_copies_has_fewer_objects():
     """Of 12 ranks, 6 hold the same attention and 2 the same window. Two window blocks go with each attention block."""
     groups = replace(plans.full(0, 8), replicas=6), replace(plans.sliding(3, 4), replicas=2)
     plan = replace(plans.make_plan(*groups), num_ranks=12, replicas=2, shard_bytes=100)
-    assert (plan.copies, plan.stored_bytes) == (((0, 3),), (200 + 600 + 600) // 3)
+    assert (plan.group_replicas, plan.stored_bytes) == (((0, 3),), (200 + 600 + 600) // 3)
     each_rank = plan.with_replicas(1)
-    assert (each_rank.copies, each_rank.num_shards, each_rank.stored_bytes) == ((), 12, 1200)
-    assert [type(number) for number in (plan.copies[0][1], plan.stored_bytes)] == [int, int]
+    assert (each_rank.group_replicas, each_rank.num_shards, each_rank.stored_bytes) == ((), 12, 1200)
+    assert [type(number) for number in (plan.group_replicas[0][1], plan.stored_bytes)] == [int, int]
     assert (replace(plans.make_plan(), shard_bytes=100).stored_bytes, replace(plan, groups=()).stored_bytes) == (100, 0)
 
 

@@ -1,4 +1,4 @@
-"""Which ranks count as copies in each cache group. The numbers of heads are those of published models."""
+"""Which ranks count as replicas in each cache group. The numbers of heads are those of published models."""
 
 from types import SimpleNamespace
 
@@ -44,7 +44,7 @@ def replicas(*engine, **more):
 def test_qwen35_on_8_ranks_has_four_copies_of_each_kv_head_and_none_of_its_state(share_tp):
     plan, heads = planned([ONE_HEAD, STATE], model_config(2), 8, settings={"share_tp": share_tp})
     assert [group.replicas for group in plan.groups] == [4, 1]
-    assert (heads, plan.num_shards, plan.copies) == (None, 8, ((0, 4),))
+    assert (heads, plan.num_shards, plan.group_replicas) == (None, 8, ((0, 4),))
     assert plan.stored_bytes == plan.shard_bytes * (2 + 8) // 2
 
 
@@ -55,7 +55,7 @@ def test_a_hybrid_model_with_more_ranks_than_heads_cannot_share_with_other_sizes
 
 def test_a_hybrid_model_with_as_many_ranks_as_heads_keeps_its_keys():
     plan, heads = planned([ONE_HEAD, STATE], model_config(2), 2)
-    assert (heads, plan.replicas, plan.copies) == (Heads(2, 2), 1, ())
+    assert (heads, plan.replicas, plan.group_replicas) == (Heads(2, 2), 1, ())
 
 
 def test_kimi_k3_has_its_mla_cache_on_every_rank():
@@ -73,7 +73,7 @@ def test_a_model_without_attention_has_no_copies():
 
 def test_a_dense_model_with_few_heads_shares_with_other_sizes():
     plan, heads = planned([ONE_HEAD, WINDOW], model_config(4), 8)
-    assert (heads, plan.replicas, plan.copies) == (Heads(4, 4), 2, ())
+    assert (heads, plan.replicas, plan.group_replicas) == (Heads(4, 4), 2, ())
 
 
 @pytest.mark.parametrize(
@@ -140,4 +140,4 @@ def test_a_scheduler_that_sees_only_the_first_layer_trusts_it_only_if_all_are_al
 @pytest.mark.parametrize("by_vllm", [1, 4], ids=["a stage with a state", "a stage with MLA alone"])
 def test_all_pipeline_stages_number_their_shards_alike(by_vllm):
     plan, _ = planned([MLA, STATE], model_config(96, use_mla=True), 4, by_vllm=by_vllm, pipeline_parallel_size=2)
-    assert (plan.replicas, plan.copies) == (1, ((0, 4),))
+    assert (plan.replicas, plan.group_replicas) == (1, ((0, 4),))

@@ -291,4 +291,4 @@ def test_the_key_space_has_the_copies_of_the_plan_and_the_secrets(tmp_path):
     config, cache, plan, settings, _ = engine(settings={"secret_file": write_secrets(tmp_path / "secret", FIRST)})
     plan = replace(plan, groups=(replace(plan.groups[0], replicas=2),))
     keys = keys_of(config, cache, plan, settings, secrets=(Secret(FIRST),))
-    assert (keys.copies, keys.secrets) == (((1, 2),), (Secret(FIRST),))
+    assert (keys.replicas, keys.secrets) == (((1, 2),), (Secret(FIRST),))

@@ -8,7 +8,7 @@ import pytest
 
 from kvledger.cache.samples import LayerSample, Sample
 from kvledger.errors import ProtocolError
-from kvledger.scheduler.replication_check import BLANK_SAMPLES, CopyCheck
+from kvledger.scheduler.replication_check import BLANK_SAMPLES, ReplicationCheck
 from tests.support import plans
 
 TABLES = [[11, 12, 13, 14], [0, 0, 23, 24]]
@@ -17,7 +17,7 @@ STATE = replace(plans.sliding(window=1), recurrent=True)
 
 
 def make_check(*groups, **plan):
-    return CopyCheck(replace(plans.make_plan(*groups), num_ranks=2, **plan), lambda name: name[-1])
+    return ReplicationCheck(replace(plans.make_plan(*groups), num_ranks=2, **plan), lambda name: name[-1])
 
 
 def choose(check, computed, scheduled, replay_start=0):

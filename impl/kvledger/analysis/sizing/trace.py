@@ -93,25 +93,27 @@ class Trace:
         lengths = array("Q")
         facts = []
         keys: Counter[str] = Counter()
-        copies = _Copies(self.warnings.append)
+        duplicates = _Duplicates(self.warnings.append)
         for file in files:
             for line in file:
                 data = _ENCODER.encode(Request.of(line))
                 self._offsets.append(self._offsets[-1] + self._file.write(data))
-                copies.add(file.path, len(times), data)
+                duplicates.add(file.path, len(times), data)
                 times.append(line.timestamp)
                 lengths.append(line.input_length)
                 if file.is_request_log:
                     keys[line.key] += 1
                 if line.facts is not None:
                     facts.append((line.timestamp, str(line.engine), line.facts))
-            copies.end_file(file.path, file.requests)
+            duplicates.end_file(file.path, file.requests)
         self._file.flush()
-        order = [index for index in range(len(times)) if index not in copies.indexes]
+        order = [index for index in range(len(times)) if index not in duplicates.indexes]
         order.sort(key=lengths.__getitem__)  # at equal times, a conversation's earlier turn comes first
         order.sort(key=times.__getitem__)
         self._order.extend(order)
-        self.size = self._offsets[-1] - sum(self._offsets[index + 1] - self._offsets[index] for index in copies.indexes)
+        self.size = self._offsets[-1] - sum(
+            self._offsets[index + 1] - self._offsets[index] for index in duplicates.indexes
+        )
         self.has_times = all(file.has_times for file in files)
         for _, engine, latest in sorted(facts, key=lambda entry: entry[0]):
             self.facts.pop(engine, None)
@@ -119,7 +121,7 @@ class Trace:
         self.warnings += _key_warnings(keys)
 
 
-class _Copies:
+class _Duplicates:
     """Finds the requests that an earlier file has, too. Each of them would hit its own original.
 
     A copy may be packed, saved in another way, joined with other files, or older and therefore shorter.

@@ -23,7 +23,7 @@ from kvledger.cli.verify.store import Store
 from kvledger.cli.verify.verdict import DISK, MEMORY, STORE_HITS, Answer, Trial, Verdict, store_hits
 from kvledger.errors import KvledgerError
 from kvledger.plugin import NAME
-from kvledger.scheduler.replication_check import NOT_COPIES
+from kvledger.scheduler.replication_check import NOT_REPLICATED
 from kvledger.settings.config import EXTRA_CONFIG
 from kvledger.settings.place import decided
 
@@ -121,10 +121,10 @@ def _try_prompts(engine: Engine, store: Store, role: Role, report: Report) -> No
         trials = _Trials(engine, number % role.engines, shape, report.tiers, empty_memory)
         report.trials.append(trials.run(name, make_prompt(length, shape, seed=number), earlier))
         report.faults = engine.faults()
-        if NOT_COPIES in report.faults:
+        if NOT_REPLICATED in report.faults:
             # The log has the ranks and the layer, unless VLLM_LOGGING_LEVEL hides errors.
-            without_log = f"{NOT_COPIES}; serve this model with store_copies_once: false"
-            report.stopped_by = next((line for line in engine.log_lines() if NOT_COPIES in line), without_log)
+            without_log = f"{NOT_REPLICATED}; serve this model with store_copies_once: false"
+            report.stopped_by = next((line for line in engine.log_lines() if NOT_REPLICATED in line), without_log)
             return
         empty_memory()
 

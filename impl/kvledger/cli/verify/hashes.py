@@ -68,7 +68,7 @@ def wrong_blocks(tier: str, own: Held, loaded: Sequence[Held]) -> list[WrongBloc
             theirs = [held[rank][name].hashes if name in held[rank] else {} for held in loaded]
             if all(hashes == layer.hashes for hashes in theirs):
                 continue
-            sources = _copies_of(layer, name, own)
+            sources = _replicas_of(layer, name, own)
             blocks = [block for block in layer.hashes if not all(_is_right(block, one, sources) for one in theirs)]
             if blocks:
                 found.append(WrongBlocks(tier=tier, rank=rank, layer=name, blocks=blocks))
@@ -79,10 +79,10 @@ def _is_right(block: int, hashes: dict[int, str], sources: Sequence[Layer]) -> b
     return block in hashes and any(hashes[block] == source.hashes.get(block) for source in sources)
 
 
-def _copies_of(layer: Layer, name: str, own: Held) -> list[Layer]:
+def _replicas_of(layer: Layer, name: str, own: Held) -> list[Layer]:
     """This layer on all ranks that have computed the same values apart from rounding. The store has the bytes of only one.
 
-    The values decide, and not kvledger's own list of copies, because a mistake in that list is among the faults to find.
+    The values decide, and not kvledger's own list of replicas, because a mistake in that list is among the faults to find.
     """
     mine = _as_sample(layer)
     candidates = [layers[name] for layers in own if name in layers]

@@ -144,7 +144,9 @@ class Superseder:
         names = [name for name in turn.state_at(position) if name not in needed]
         shards = range(self._plan.num_shards)
         by_shard = (self._keys.object_keys(shard=shard, names=names, epoch=epoch) for shard in shards)
-        keys = list(dict.fromkeys(key for of_shard in by_shard for key in of_shard))  # copies have one key
+        keys = list(
+            dict.fromkeys(key for of_shard in by_shard for key in of_shard)
+        )  # ranks with replicated KV have one key
         if self._removals is not None and keys:
             notes = [key for note in (Note.FORK, Note.PASSED) for key in self._notes.keys(note, turn, near, epoch)]
             self._removals.add(keys, notes, used_at, real_time())

@@ -1,4 +1,4 @@
-"""Measures the sizes that `kvledger plan` needs beside the requests. Only stored objects show padding, copies and compression."""
+"""Measures the sizes that `kvledger plan` needs beside the requests. Only objects show padding, replicas and compression."""
 
 import contextlib
 from collections import Counter

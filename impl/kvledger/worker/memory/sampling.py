@@ -1,4 +1,4 @@
-"""Reads a sample of one block's KV, for the comparison of ranks that count as copies (`cache/samples.py`)."""
+"""Reads a sample of one block's KV, for the comparison of ranks that count as replicas (`cache/samples.py`)."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -93,8 +93,8 @@ class RankObjects:
     rank: int
     replicas: int
     """Ranks with this rank's shard number, itself included. They share one object per block, and the work of storing it."""
-    checksums_of_copies: Mapping[int, Checksum] = field(default_factory=dict)
-    """For each group of `KeySpace.copies`. A checksum covers the shard number, which is another one there."""
+    checksums_of_replicas: Mapping[int, Checksum] = field(default_factory=dict)
+    """For each group of `KeySpace.replicas`. A checksum covers the shard number, which is another one there."""
     state_groups: frozenset[int] = frozenset()
     """The cache groups with windows or recurrent state."""
     one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
@@ -143,11 +143,11 @@ class RankObjects:
         """
         positions = range(len(blocks.hashes))
         turn = self.rank - first_rank
-        if not self.key_space.copies:
+        if not self.key_space.replicas:
             return positions[turn % self.replicas :: self.replicas]
         mine: list[int] = []
         for group, alike in self._by_group(blocks, positions).items():
-            replicas = self.replicas * self.key_space.copies_in(group)
+            replicas = self.replicas * self.key_space.replicas_in(group)
             mine += alike[turn % replicas :: replicas]
         return sorted(mine)
 
@@ -168,7 +168,7 @@ class RankObjects:
     def _object_group(self, group: int, form: Form, positions: Sequence[int]) -> ObjectGroup:
         layout = self.layouts[group]
         is_retired = form.object_format == RETIRED
-        checksum = self.old_checksum if is_retired else self.checksums_of_copies.get(group, self.checksum)
+        checksum = self.old_checksum if is_retired else self.checksums_of_replicas.get(group, self.checksum)
         return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
 
     def _by_group(self, blocks: Named, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:

@@ -175,8 +175,8 @@ class Prefetcher:
     def _puts(self, load: Job, position: int) -> bool:
         """Ranks with equal objects take turns."""
         space = self._objects.key_space
-        copies = space.copies_in(space.group_of(load.hashes[position])) if space.copies else 1
-        return position in load.copy_up and (position - self._objects.rank) % (self._objects.replicas * copies) == 0
+        replicas = space.replicas_in(space.group_of(load.hashes[position])) if space.replicas else 1
+        return position in load.copy_up and (position - self._objects.rank) % (self._objects.replicas * replicas) == 0
 
     # -- the prefetcher's threads ----------------------------------------------
 
