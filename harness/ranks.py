@@ -56,7 +56,7 @@ class BareRank:
         """The hooks of a step with these jobs, up to the end of its forward, and the verdict on its saves."""
         self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=jobs))
         self.side.start_loads()
-        self.side.submit_stores(forward_failed=forward_failed)
+        self.side.submit_saves(forward_failed=forward_failed)
         if not forward_failed:
             self.confirm(*jobs)
 

@@ -341,7 +341,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             return
         # Up to 0.33 vLLM calls this from a `finally`, so also while an exception of the forward is on its way up.
         # An exception that was there before the forward belongs to a caller who runs the engine in an `except` block.
-        self.rank_side.submit_stores(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
+        self.rank_side.submit_saves(forward_failed=reach.handled_exception() not in (None, self._before_the_forward))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
         """Collect the rank's results, and return its finished loads. The rest is kept until vLLM calls the next three hooks."""

@@ -263,7 +263,7 @@ class KeySpace:
 
     @property
     def form(self) -> Form:
-        """The form in which this engine stores blocks."""
+        """The form in which this engine saves blocks."""
         return Form(self.format)
 
     def forms(self, shards: int) -> dict[Form, range]:

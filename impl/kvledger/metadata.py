@@ -48,7 +48,7 @@ class RankHandshake(KVConnectorHandshakeMetadata):
             )
 
     def check_namespace(self, of_scheduler: str) -> None:
-        """Raise UnsupportedError if the scheduler would never find what this rank stores."""
+        """Raise UnsupportedError if the scheduler would never find what this rank saves."""
         if self.namespace != of_scheduler:
             raise UnsupportedError(
                 "namespace",

@@ -167,7 +167,7 @@ class Sides:
         self.exporter = Exporter(self._vllm_config, settings)
 
     def _start(self) -> None:
-        """Plan what to store, find the store, and build the side.
+        """Plan what to save, find the store, and build the side.
 
         Most obstacles show before the store is needed, so an engine with an obstacle usually starts no local store.
         """

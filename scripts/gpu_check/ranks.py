@@ -77,7 +77,7 @@ class Rank:
         self._side.bind(StepPlan(namespace=KEYS.namespace, jobs=jobs))
         forward()
         self._side.start_loads()
-        self._side.submit_stores(forward_failed=False)
+        self._side.submit_saves(forward_failed=False)
         self._rank.confirm(*jobs)
         reports = self._side.collect().reports
         ended = [self.open.pop(report.job_id) for report in reports]

@@ -126,7 +126,7 @@ def test_a_load_does_not_wait_for_the_forward_of_its_step(make_rank, monkeypatch
     rank.side.bind(StepPlan(namespace=rank.keys.namespace, jobs=(load,)))
     recorded.append("forward")
     rank.side.start_loads()
-    rank.side.submit_stores(forward_failed=False)
+    rank.side.submit_saves(forward_failed=False)
     rank.reports()
     assert recorded == ["fence", "forward"]
 

@@ -107,6 +107,6 @@ def test_ranks_compare_only_what_the_step_has_written_of_a_state(engines, second
         state.normal_(generator=torch.Generator().manual_seed(10 + rank.index))
         side.bind(StepPlan(side.parts.keys.agreement, samples=((1, 3),)))
         state[: len(state) // 4].normal_(generator=torch.Generator().manual_seed(seed))
-        side.submit_stores(forward_failed=False)
+        side.submit_saves(forward_failed=False)
         samples += side.collect().samples
     assert (differing_layer(*samples) is not None) == differ

@@ -51,8 +51,8 @@ class LateRank(BareRank):
         actions = {
             "loads": self.side.start_loads,
             "forward": lambda: self.stream.launch(lambda: self._fill(blocks)),
-            "saves": lambda: self.side.submit_stores(forward_failed=False),
-            "fails": lambda: self.side.submit_stores(forward_failed=True),
+            "saves": lambda: self.side.submit_saves(forward_failed=False),
+            "fails": lambda: self.side.submit_saves(forward_failed=True),
             "poll": lambda: self.heard.extend(self.collect().reports),
         }
         self.side.bind(StepPlan(namespace=self.keys.agreement, jobs=tuple(jobs), forward="forward" in hooks, **plan))

@@ -122,7 +122,7 @@ def store_when_told() -> Iterator[Swap]:
 @named_patch(RANK_PATCHES, "publish-after-failed-forward")
 def publish_after_failed_forward() -> Iterator[Swap]:
     """The saves of a step whose forward raised start all the same, without a verdict."""
-    submit = RankSide.submit_stores
+    submit = RankSide.submit_saves
 
     def submit_anyway(self: RankSide, *, forward_failed: bool) -> None:
         of_step = list(self._unsubmitted)
@@ -130,7 +130,7 @@ def publish_after_failed_forward() -> Iterator[Swap]:
         if forward_failed:
             self._ledger.apply_verdicts(confirmed=of_step, refused=())
 
-    yield RankSide, "submit_stores", submit_anyway
+    yield RankSide, "submit_saves", submit_anyway
 
 
 @named_patch(RANK_PATCHES, "short-list-believed")

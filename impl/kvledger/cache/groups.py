@@ -29,7 +29,7 @@ class Group:
     reads_ahead: bool = False
     """Whether a draft model has layers in it that read tokens behind the block, which vLLM's hash does not cover."""
     replicas: int = 1
-    """Ranks, one after the other, that hold the same bytes of this group. They store one object for a block."""
+    """Ranks, one after the other, that hold the same bytes of this group. They save one object for a block."""
     only_last_window: bool = False
     """The layers read only the window at the end of a request, however early its hit ends (a DFlash draft model)."""
     request_tokens: int = 0
@@ -83,7 +83,7 @@ class GroupPlan:
 
     A group may have more replicas than that. Stored keys depend on this number."""
     other_layers: frozenset[str] = frozenset()
-    """Layers of groups that nobody stores, because vLLM makes what they hold anew."""
+    """Layers of groups that nobody saves, because vLLM makes what they hold anew."""
     other_groups: int = 0
     """How many such groups there are. A pipeline stage may have no layer of them."""
     replay_tokens: int = 0

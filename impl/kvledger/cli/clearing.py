@@ -66,7 +66,7 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
                     else:
                         space = stored.Namespace(namespace, list(wanted & listing.keys) if listing else [])
                         removed += stored.clear(client, space, choices.timeout_s, force=choices.force, tags=tags)
-            # Counting removals would not do: meanwhile the master evicts objects, and engines store new objects.
+            # Counting removals would not do: meanwhile the master evicts objects, and engines save new objects.
             left = {key for one in listings for key in list_keys(one.port, host=one.host) if key in wanted}
         unseen = [text for listing in listings if (text := listing.unlisted())]
         staying = files.staying(namespace)

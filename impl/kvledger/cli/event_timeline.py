@@ -143,7 +143,7 @@ class _Reader:
         if event["job"] is None:
             self._own(event, f"{event['req']} computes; nothing of it is to be stored now.")
             return
-        self._own(event, f"job {event['job']} is to store {_blocks(event['blocks'])} of {event['req']}.")
+        self._own(event, f"job {event['job']} is to save {_blocks(event['blocks'])} of {event['req']}.")
         job = self._emit(event, "reads", alone=False)
         job.pins = [Held("pinned", _row(b), job.req, f"job {event['job']}") for b in event["blocks"]]
         self._line.begin(job.pins)

@@ -77,7 +77,7 @@ def _asks_for_help(arguments: list[str]) -> bool:
 
 
 def _prepared(config: dict[str, Any], environ: Mapping[str, str], model: str | None) -> LocalStore | None:
-    """Check what needs no vLLM, and decide where this engine stores. An attachment to the local store, if it is that one."""
+    """Check what needs no vLLM, and decide which store this engine uses. An attachment to the local store, if it is that one."""
     _refuse_if_wrong(without_vllm(config, environ, model))
     settings = settings_in(config, environ)
     attachment = inherit_attachment(settings) if settings.uses_local_store else None

@@ -101,7 +101,7 @@ class Adapters:
         self._give_up(self.numbers.may_be_dropped(), _OTHER_ADAPTER)
 
     def arrived(self, request: "Request") -> None:
-        """vLLM will compute and cache blocks with the request's adapter, even if the request neither stores nor loads."""
+        """vLLM will compute and cache blocks with the request's adapter, even if the request neither saves nor loads."""
         lora = request.lora_request
         self._paths_of_name.setdefault(lora.lora_name, set()).add(lora.lora_path)
         self._give_up(self.numbers.arrived(request.request_id, lora), _OTHER_ADAPTER)

@@ -80,7 +80,7 @@ class BlockNames:
         self._hashes_are_names = not plan.ahead and [g.block_size for g in plan.groups] == [plan.hash_block_size]
 
     def note(self, request: "Request") -> None:
-        """vLLM may cache the request's media from now on, even if the request neither stores nor loads."""
+        """vLLM may cache the request's media from now on, even if the request neither saves nor loads."""
         if self._media is not None and request.mm_features:
             self._media.note(request)
 

@@ -1,7 +1,7 @@
 """Inputs of a request that change its KV, and that vLLM's block hashes do not cover.
 
 It is not enough to leave such a request out of the store. The local prefix cache would give its blocks to the next ordinary request
-with the same tokens, and that request would store them. So the request gets a `cache_salt` that separates it in vLLM's cache,
+with the same tokens, and that request would save them. So the request gets a `cache_salt` that separates it in vLLM's cache,
 and a request with such a salt has no names in the store.
 `tests/unit/identity/test_vllm_inputs.py` classifies every input of every supported vLLM.
 """

@@ -53,7 +53,7 @@ class StoreClient(Protocol):
         return False
 
     def put(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]], *, keep: bool = False) -> list[int]:
-        """Store each object as the concatenation of its segments. 0, or a code; never replaces an object.
+        """Write each object as the concatenation of its segments. 0, or a code; never replaces an object.
 
         With `keep` the store evicts others first, if it can. An object that exists stays as it is.
         """

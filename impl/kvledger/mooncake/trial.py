@@ -35,7 +35,7 @@ def try_set_up(settings: ClientSettings) -> None:
 
 
 def _main() -> None:
-    """The child gives no memory, or other engines would store their blocks there."""
+    """The child gives no memory, or other engines would save their blocks there."""
     given = pickle.load(sys.stdin.buffer)
     settings = Settings(**{name: given[name] for name in given.keys() & {*SPECS, "sources"}})
     storage = Storage(settings=settings, master=settings.master, hostname=settings.local_hostname)

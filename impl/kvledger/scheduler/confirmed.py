@@ -192,8 +192,8 @@ class ConfirmedBlocks:
         """Whether the output of the newest schedule has yet to arrive."""
         return bool(self._in_flight)
 
-    def begin_step(self, output: "SchedulerOutput", stores: Iterable[Job]) -> Verdicts:
-        """This schedule goes to the ranks, with these store jobs. Returns the verdicts on the jobs of earlier steps."""
+    def begin_step(self, output: "SchedulerOutput", saves: Iterable[Job]) -> Verdicts:
+        """This schedule goes to the ranks, with these save jobs. Returns the verdicts on the jobs of earlier steps."""
         scheduled = output.num_scheduled_tokens
         if self._loading:
             self._start_loaded(scheduled)
@@ -204,7 +204,7 @@ class ConfirmedBlocks:
         if self._planned:
             self._check_plans(scheduled)
         self._in_flight.append(scheduled)
-        return self.marks.begin_step(stores, has_forward=bool(scheduled))
+        return self.marks.begin_step(saves, has_forward=bool(scheduled))
 
     def _start_loaded(self, scheduled: dict[str, int]) -> None:
         for request in [request for request in self._loading if request.request_id in scheduled]:

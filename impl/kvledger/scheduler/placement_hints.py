@@ -23,7 +23,7 @@ class Home(NamedTuple):
 
 
 class PlacementHints:
-    """All store jobs of one generation get the same home."""
+    """All save jobs of one generation get the same home."""
 
     def __init__(self, plan: GroupPlan) -> None:
         self._plan = plan

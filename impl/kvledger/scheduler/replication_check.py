@@ -125,14 +125,14 @@ class ReplicationCheck:
         self._blank[group.index] += 1
         return self._blank[group.index] < BLANK_SAMPLES
 
-    def sort(self, stores: list[Job]) -> tuple[list[Job], list[Job]]:
+    def sort(self, saves: list[Job]) -> tuple[list[Job], list[Job]]:
         """`Tell` and `Drop`: sort the new and the waiting saves. Returns the jobs to send to the ranks, and the jobs to drop.
 
         A job waits only for samples that are on their way, so it never keeps its pins for long.
         """
         if not (self._open or self._asked or self._held or self.difference):
-            return stores, []
-        jobs, self._held = [*self._held, *stores], []
+            return saves, []
+        jobs, self._held = [*self._held, *saves], []
         told, dropped = [], []
         for job in jobs:
             groups = set(map(self._group_of, job.hashes))

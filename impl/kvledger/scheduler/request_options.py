@@ -1,7 +1,7 @@
 """What one request asks of the store: the dictionary `kvledger` in its `kv_transfer_params`, a field of vLLM's API.
 
 vLLM shows these parameters to connectors, and gives them no way to refuse a request. So what cannot be understood has a
-line in the log, and its request is neither stored nor loaded: that costs hits, where a guess might store what must not be.
+line in the log, and its request is neither stored nor loaded: that costs hits, where a guess might save what must not be.
 Spec: fewer blocks are `Storable`, and vLLM admits a request beside a hit (`AdmitCompute`).
 """
 
@@ -41,7 +41,7 @@ class RequestOptions:
     load: bool = True
     """Whether hits in the store are used. vLLM's own prefix cache is, in any case."""
     store: bool = True
-    """Whether blocks of this request are stored. Another request with the same tokens may store them."""
+    """Whether blocks of this request are stored. Another request with the same tokens may save them."""
     max_store_tokens: int = sys.maxsize
     """Only whole blocks within so many leading tokens are stored."""
     keep: bool = False

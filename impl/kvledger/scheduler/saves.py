@@ -65,7 +65,7 @@ class Saves:
         self.prompts = prompts
         self._limit = limit
         self.pending: dict[Admission, float | None] = {}
-        """Requests that may have blocks left to store, in the order of admission.
+        """Requests that may have blocks left to save, in the order of admission.
 
         A request that only waits for a retry has the retry's time. In a burst with a common prefix, nearly all requests wait.
         """
@@ -207,11 +207,11 @@ class Saves:
         return self._left_to_prefill(request) < end <= self.most_tokens(request)
 
     def saves_prompt(self, request: "Request") -> bool:
-        """Whether this engine may store the request's whole prompt."""
+        """Whether this engine may save the request's whole prompt."""
         return self.prompts and bool(self.most_tokens(request) >= request.num_prompt_tokens)
 
     def most_tokens(self, request: "Request") -> int:
-        """How many of the request's tokens this engine may store."""
+        """How many of the request's tokens this engine may save."""
         return min(self._wanted_tokens(request), self._limit.tokens)
 
     def _wanted_tokens(self, request: "Request") -> int:
@@ -219,7 +219,7 @@ class Saves:
         return min(tokens, self.options.of(request).most_stored)
 
     def _left_to_prefill(self, request: "Request") -> int:
-        """The leading tokens that a decode engine does not store, because the prefill engine can.
+        """The leading tokens that a decode engine does not save, because the prefill engine can.
 
         That engine lacks the tokens that a draft reads ahead. With recurrent state, it leaves out the prompt's last token.
         """
@@ -228,7 +228,7 @@ class Saves:
         return max(0, int(request.num_prompt_tokens) - self.plan.ahead - self.plan.recurrent)
 
     def _first(self, request: "Request") -> int:
-        """The index of the first block that this engine stores."""
+        """The index of the first block that this engine saves."""
         return self.plan.hit(self._left_to_prefill(request))
 
     def _with_hints(self, admission: Admission, job: Job) -> Job:
@@ -310,7 +310,7 @@ class Saves:
     def _read(
         self, output: "SchedulerOutput", admission: Admission, storable: int, frontier: int
     ) -> tuple[Sequence[int], Sequence[bytes]] | None:
-        """The request's blocks, with `NO_BLOCK` for those not to store, and their names. None if it may store nothing."""
+        """The request's blocks, with `NO_BLOCK` for those not to save, and their names. None if it may save nothing."""
         request = admission.request
         names = self.names.of(request)
         if names is None or not self.confirmed.may_save(request):
@@ -319,7 +319,7 @@ class Saves:
         if self.plan.recurrent:
             handed = output.kv_connector_block_state.boundary_state_offloads.get(request.request_id, ())
             tables = self.plan.with_states(tables, self._existing_states(admission, handed))
-        # Of a sliding window vLLM caches only the blocks that a later hit can need. We store the same blocks.
+        # Of a sliding window vLLM caches only the blocks that a later hit can need. We save the same blocks.
         if self.blocks.has_prefix_cache:
             table = self.plan.table(tables, self.blocks.has_hash)
         else:
@@ -355,7 +355,7 @@ class Saves:
             if self.blocks.changed(one.job_id):
                 self._suspect.add(one.job_id)
                 meaning = (
-                    f"a block of store job {one.job_id} lost its hash; the job's objects are removed; report this bug"
+                    f"a block of save job {one.job_id} lost its hash; the job's objects are removed; report this bug"
                 )
                 self.observer.faults.record("pinned block changed", meaning, level=logging.ERROR)
 
@@ -377,7 +377,7 @@ class Saves:
             self._after_nan |= dict.fromkeys(self.confirmed.found_nan(job_id, position), 0)
 
     def settle(self, settled: Settled) -> Sequence[bytes]:
-        """A store job is over. Returns the names of its objects that must be removed."""
+        """A save job is over. Returns the names of its objects that must be removed."""
         job = settled.job
         self.confirmed.marks.settled(job)
         if self._write_back is not None:

@@ -90,7 +90,7 @@ class _Work(NamedTuple):
     """The fields of a `StepPlan` that `_find_work` fills. They are empty in a quiet step."""
 
     loads: Sequence[Job] = ()
-    stores: Sequence[Job] = ()
+    saves: Sequence[Job] = ()
     early_loads: tuple[int, ...] = ()
     samples: tuple[tuple[int, int], ...] = ()
     prefetches: Prefetches | None = None
@@ -221,7 +221,7 @@ class SchedulerSide:
         self._weights.arrived(request)
         self.save_limit.arrived(request)
         if unsure := self._upkeep.arrived(state):
-            self._forget(unsure, self._clock(), ())  # a save checks these blocks, and stores what was evicted
+            self._forget(unsure, self._clock(), ())  # a save checks these blocks, and saves what was evicted
         if Kind.LOAD not in self._stopped_kinds:
             with self._contained("lookups"):
                 self._hits.arrived(state.hit)
@@ -327,8 +327,8 @@ class SchedulerSide:
         self.observer.begin_step(output, self._clock)
         tokens = output.total_num_scheduled_tokens
         is_quiet = tokens == self._quiet_tokens and not (output.preempted_req_ids or output.has_sync_kv_loads)
-        loads, stores, early_loads, samples, prefetches = _NO_WORK if is_quiet else self._find_work(output)
-        verdicts = self.confirmed.begin_step(output, stores)
+        loads, saves, early_loads, samples, prefetches = _NO_WORK if is_quiet else self._find_work(output)
+        verdicts = self.confirmed.begin_step(output, saves)
         cancelled = (*self._cancelled, *verdicts.refused)
         self._cancelled.clear()
         discard, self._saves.discard = tuple(self._saves.discard), []
@@ -337,7 +337,7 @@ class SchedulerSide:
             self._quiet_tokens = None if has_work else tokens
         return StepPlan(
             namespace=self._agreement,
-            jobs=(*loads, *stores),
+            jobs=(*loads, *saves),
             cancelled=cancelled,
             discard=discard,
             forward=forward,
@@ -373,31 +373,31 @@ class SchedulerSide:
         if output.has_sync_kv_loads:  # kvledger itself never loads within a step
             self._sibling_loads()
         loads = self._emit_loads(now) if self._accepted else []
-        stores = self._emit_stores(output, now, has_loads=bool(loads))
+        saves = self._emit_saves(output, now, has_loads=bool(loads))
         tails, unproven = self._saves.ends.take()
-        stores += tails
-        self._upkeep.scheduled(output, stores, self._admissions)
-        if loads or stores or unproven:
-            self.observer.step([*loads, *stores, *unproven], now)
+        saves += tails
+        self._upkeep.scheduled(output, saves, self._admissions)
+        if loads or saves or unproven:
+            self.observer.step([*loads, *saves, *unproven], now)
         samples = self._choose_samples(output) if self._replication_check.wants_blocks else ()
-        stores, dropped = self._replication_check.sort(stores)
+        saves, dropped = self._replication_check.sort(saves)
         if dropped or unproven:
             self._drop([*dropped, *unproven])
         early_loads = self.early_loads.among(loads, output, previous_in_flight=self.confirmed.awaits_output)
-        return _Work(loads, stores, early_loads, samples, prefetches)
+        return _Work(loads, saves, early_loads, samples, prefetches)
 
-    def _emit_stores(self, output: "SchedulerOutput", now: float, *, has_loads: bool) -> list[Job]:
+    def _emit_saves(self, output: "SchedulerOutput", now: float, *, has_loads: bool) -> list[Job]:
         if Kind.STORE in self._stopped_kinds:
             self._saves.pending.clear()
             return []
         if self._write_back is None:
             return self._saves.emit(output, now)
         self._cancelled += self._write_back.begin_step(output)
-        stores = self._saves.emit(output, now)
+        saves = self._saves.emit(output, now)
         # Other empty steps only wait for transfers. New pins would keep an idle engine busy, and delay a reset.
         if output.num_scheduled_tokens or has_loads or output.finished_req_ids:
-            stores += self._write_back.emit(now)
-        return stores
+            saves += self._write_back.emit(now)
+        return saves
 
     def _sibling_loads(self) -> None:
         if Kind.STORE not in self._stopped_kinds and not self._ledger.mute:
@@ -411,12 +411,12 @@ class SchedulerSide:
                 chosen += self._replication_check.choose(admission.request, scheduled, self.blocks.tables(request_id))
         return tuple(chosen)
 
-    def _drop(self, stores: Sequence[Job]) -> None:
+    def _drop(self, saves: Sequence[Job]) -> None:
         """End saves that were never sent to the ranks, by making up each rank's `RankDrop` report."""
-        for job in stores:
+        for job in saves:
             self.blocks.stop_watching(job.job_id)
         ranks = tuple(range(self._plan.num_ranks))
-        reports = [Report(job.job_id, ranks, Result.DROPPED, tuple(range(len(job.hashes)))) for job in stores]
+        reports = [Report(job.job_id, ranks, Result.DROPPED, tuple(range(len(job.hashes)))) for job in saves]
         self.apply_reports(reports)
 
     def _emit_loads(self, now: float) -> list[Job]:
@@ -472,7 +472,7 @@ class SchedulerSide:
             self.heard_problems.lasting.add(cache_state.RANKS_DIFFER)
             meaning = (
                 f"{self._replication_check.difference}, although vLLM's configuration replicates their KV. This engine has "
-                "stored nothing of that group, and neither stores nor loads any more. Restart it with "
+                "saved nothing of that group, and neither saves nor loads any more. Restart it with "
                 "store_copies_once: false, and report the model"
             )
             self.observer.faults.record(NOT_REPLICATED, meaning, level=logging.ERROR)

@@ -114,7 +114,7 @@ class CacheGroup:
     kind: str
     layer_names: tuple[str, ...]
     stored: bool
-    """False if vLLM rebuilds the content, so that no connector stores it."""
+    """False if vLLM rebuilds the content, so that no connector saves it."""
     replay_tokens: int = 0
     """vLLM rebuilds the content by running so many tokens at the end of a hit through the model again."""
     layer_kinds: tuple[LayerKind, ...] = ()

@@ -54,7 +54,7 @@ def check_round_trip(
     *,
     note: Callable[[Result], None] = lambda _: None,
 ) -> int:
-    """Store, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
+    """Save, load and compare about `most_bytes`, and at least one block of each cache group. Restores the blocks.
 
     Returns how many blocks came back. A store may refuse or evict the objects, and the GPU may have no memory for a copy.
     Both cost only hits, so the rank starts. `note` hears if the store has refused a group's puts, or if some of them have failed.
@@ -133,7 +133,7 @@ class _RoundTrip:
             self._choose_keys()
             before = self._read_blocks()
             try:
-                return self._store_and_load(out, back)
+                return self._save_and_load(out, back)
             finally:
                 self._restore(before)
                 self._remove()
@@ -151,7 +151,7 @@ class _RoundTrip:
         prefix = f"{self._context.objects.key_space.prefix()}{MARK}{secrets.token_hex(8)}"
         self._keys = [f"{prefix}{block:08x}" for block in self._blocks]
 
-    def _store_and_load(self, out: Slot, back: Slot) -> int:
+    def _save_and_load(self, out: Slot, back: Slot) -> int:
         # A new cache holds only zeros, so a transfer that moves nothing would pass without a pattern.
         shape = (len(self._blocks), self._layout.object_bytes)
         pattern = np.random.default_rng().integers(0, 256, shape, dtype=np.uint8)
@@ -188,7 +188,7 @@ class _RoundTrip:
             raise self._failure("put", Code.TRANSFER_FAIL, remedy_for(Code.TRANSFER_FAIL))
         if owed > 0:
             logger.warning(
-                "kvledger rank %d: the self-test reaches only some memory owners, so most stores will fail; %s",
+                "kvledger rank %d: the self-test reaches only some memory owners, so most saves will fail; %s",
                 self._context.objects.rank,
                 UNREACHABLE,
             )

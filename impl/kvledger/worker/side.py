@@ -4,7 +4,7 @@ A rank knows jobs, but no requests. In each step, vLLM's worker hooks call these
 
 - `bind` receives the step's plan, and starts or drops the saves that were held for their verdict.
 - `start_loads` queues the loads (`RankAccept`), unless `bind` has done so.
-- `submit_stores` gives each save a fence, which opens when the GPU has computed the step, and holds it (`RankAccept`).
+- `submit_saves` gives each save a fence, which opens when the GPU has computed the step, and holds it (`RankAccept`).
 - `collect` hands out the results (`TakeReports`).
 """
 
@@ -247,10 +247,10 @@ class RankSide:
         if self._unsubmitted:
             self._accept(Kind.LOAD)
 
-    def submit_stores(self, *, forward_failed: bool) -> None:
-        """`RankAccept` for the step's stores behind a compute fence (vLLM hook `wait_for_save`).
+    def submit_saves(self, *, forward_failed: bool) -> None:
+        """`RankAccept` for the step's saves behind a compute fence (vLLM hook `wait_for_save`).
 
-        After a forward that raised, nothing of the step may be published: its stores are dropped.
+        After a forward that raised, nothing of the step may be published: its saves are dropped.
         """
         if self._to_sample:
             self._answer_samples(computed=not forward_failed)
@@ -283,7 +283,7 @@ class RankSide:
         obstacle = self._obstacle(kind)
         fence = None
         if kind is Kind.STORE and not obstacle:
-            # A confirmed store needs its fence, too: a step's output can leave before a draft model's forward has ended.
+            # A confirmed save needs its fence, too: a step's output can leave before a draft model's forward has ended.
             fence = self._record_fence()
         for job in jobs:
             del self._unsubmitted[job.job_id]
@@ -342,7 +342,7 @@ class RankSide:
         """
         if not self._forward:
             self._forward = True  # once per step: a poll between steps must not wait
-            self._ledger.wait_report(IDLE_WAIT_S, only_stores=not self._loads)
+            self._ledger.wait_report(IDLE_WAIT_S, only_saves=not self._loads)
         stuck = self._ledger.expire()
         self._count_stuck(len(stuck))
         self._given_up.update(stuck)

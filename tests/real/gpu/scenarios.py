@@ -32,7 +32,7 @@ def step(rank: Rank, jobs: tuple[Job, ...], blocks: range, value: int) -> list[R
     rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=jobs))
     forward(rank, blocks, value)
     rank.side.start_loads()
-    rank.side.submit_stores(forward_failed=False)
+    rank.side.submit_saves(forward_failed=False)
     rank.confirm(*jobs)
     return results(rank)
 
@@ -77,7 +77,7 @@ def store_without_a_forward(rank: Rank) -> None:
     forward(rank, SOURCES, 1)
     rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(save := store_job(1),), forward=False))
     rank.side.start_loads()
-    rank.side.submit_stores(forward_failed=False)
+    rank.side.submit_saves(forward_failed=False)
     rank.confirm(save)
     assert results(rank) == [Result.DONE], "the store failed"
     assert_stored(rank, 1)
@@ -94,7 +94,7 @@ def store_after_a_failed_forward(rank: Rank) -> None:
     """The forward has launched only some of its kernels. The store never replaces an object, so it must get none."""
     rank.side.bind(StepPlan(namespace=rank.keys.agreement, jobs=(save := store_job(1),)))
     forward(rank, SOURCES[:1], 1)
-    rank.side.submit_stores(forward_failed=True)
+    rank.side.submit_saves(forward_failed=True)
     rank.confirm(save)  # the rank must not rely on the verdict alone
     results(rank)
     assert store(rank, 1) == [Result.DONE], "the second store failed"

@@ -135,7 +135,7 @@ def test_a_full_gpu_costs_a_sample_and_not_the_step(make_rank, simulated):
     rank = make_rank(device="cuda")
     with simulated.out_of_memory():
         rank.side.bind(StepPlan(namespace=rank.keys.namespace, samples=((0, 3),)))
-        rank.side.submit_stores(forward_failed=False)
+        rank.side.submit_saves(forward_failed=False)
     assert [sample.layers for sample in rank.side.collect().samples] == [()]
 
 

@@ -60,6 +60,6 @@ def test_a_sample_has_what_the_forward_has_written(make_rank):
     rank.side.bind(StepPlan(namespace=rank.keys.namespace, samples=((0, 3),)))
     for cache in rank.caches.values():
         cache[3].fill_(7)
-    rank.side.submit_stores(forward_failed=False)
+    rank.side.submit_saves(forward_failed=False)
     (sample,) = rank.side.collect().samples
     assert [set(layer.values.tolist()) for layer in sample.layers] == [{7}] * len(rank.caches)

@@ -166,7 +166,7 @@ def test_a_wrong_version_is_found(store, monkeypatch, change, scenario, symptom)
     [
         ("_accept", "and not obstacle", "self._forward", scenarios.store_without_a_forward),
         ("_accept", "and not obstacle", "not self._loads", scenarios.store_beside_a_load),
-        ("submit_stores", "if forward_failed", "False", scenarios.store_after_a_failed_forward),
+        ("submit_saves", "if forward_failed", "False", scenarios.store_after_a_failed_forward),
     ],
     ids=["no fence without a forward", "the fence of the step's loads", "a failed forward counts"],
 )

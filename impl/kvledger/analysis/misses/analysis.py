@@ -77,7 +77,7 @@ class Analysis:
         block = prefill.store_block or 1
         owners_state = (
             (owner.tokens - 1) // block * block
-        )  # a request stores a state behind its prompt's last whole block
+        )  # a request saves a state behind its prompt's last whole block
         if prefill.reason == "no_state" and first < owners_state <= prefix.end:
             begin = first
         yield Part(Cause.NOT_LOADED, prefill.reason, begin - first, prefix.owner)

@@ -133,7 +133,7 @@ def _warm_up(engine: Engine, role: Role, prompt: list[int]) -> None:
     """vLLM compiles a kernel for the first request with log probabilities, even with --enforce-eager."""
     say("warming up the engine")
     for number in range(role.engines):
-        engine.ask(prompt, number, load=False, store_tokens=0)
+        engine.ask(prompt, number, load=False, save_tokens=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,10 +148,10 @@ class _Trials:
 
     def run(self, name: str, prompt: list[int], earlier: Sequence[int]) -> Trial:
         """All hits use the KV of one computation, so their bytes must be equal. Turns of the `earlier` lengths come first."""
-        stored = self._tokens_to_store(prompt)
+        stored = self._tokens_to_save(prompt)
         self.engine.forget()  # places that no step writes are then equal on all ranks
-        computed, *_ = [self._ask(prompt[:length], store_tokens=stored) for length in (*earlier, len(prompt))]
-        own = [self._ask(prompt, store_tokens=stored) for _ in range(OWN_HITS)]
+        computed, *_ = [self._ask(prompt[:length], save_tokens=stored) for length in (*earlier, len(prompt))]
+        own = [self._ask(prompt, save_tokens=stored) for _ in range(OWN_HITS)]
         self.engine.wait_for_saves()
         loaded = {tier: self._load(prompt, tier, own[-1].from_prefix_cache) for tier in self.tiers}
         other_prefix = self._ask(with_other_prefix(prompt, own[-1].from_prefix_cache, self.shape))
@@ -165,7 +165,7 @@ class _Trials:
             other_prefix=other_prefix,
         )
 
-    def _tokens_to_store(self, prompt: list[int]) -> int:
+    def _tokens_to_save(self, prompt: list[int]) -> int:
         """With a draft model vLLM may drop the last block of its own hit, and a longer hit would not be comparable."""
         if not self.shape.has_draft:
             return len(prompt)
@@ -183,5 +183,5 @@ class _Trials:
         self.engine.wait_for_files(self.number)  # a hit from the disk returns to memory, and would stay there
         return answers
 
-    def _ask(self, prompt: list[int], *, load: bool = False, store_tokens: int = 0) -> Answer:
-        return self.engine.ask(prompt, self.number, load=load, store_tokens=store_tokens)
+    def _ask(self, prompt: list[int], *, load: bool = False, save_tokens: int = 0) -> Answer:
+        return self.engine.ask(prompt, self.number, load=load, save_tokens=save_tokens)

@@ -143,7 +143,7 @@ class Engine:
     def watch_hits(self) -> None:
         self._ask_ranks("kvledger_watch")
 
-    def ask(self, prompt: list[int], engine: int, *, load: bool, store_tokens: int) -> Answer:
+    def ask(self, prompt: list[int], engine: int, *, load: bool, save_tokens: int) -> Answer:
         """Only one request runs at a time, so the change in the counters says where its prompt came from."""
         sources, tiers = self._growth(_SOURCES), self._growth(metrics.HIT_TOKENS.full_name)
         body = {
@@ -154,7 +154,7 @@ class Engine:
             "logprobs": server.LIKELIEST,
             "return_tokens_as_token_ids": True,
             "stream": True,
-            "kv_transfer_params": {"kvledger": {"load": load, "max_store_tokens": store_tokens}},
+            "kv_transfer_params": {"kvledger": {"load": load, "max_store_tokens": save_tokens}},
         }
         first_token_s, tokens, logprobs = self._call(lambda: self._complete(body, engine))
         late = f"vLLM has not counted the prompt in {_SOURCES}"

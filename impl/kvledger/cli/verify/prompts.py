@@ -40,7 +40,7 @@ class Shape:
         return ", ".join([*parts, f"at most {self.max_model_len} tokens in a request"])
 
     def bytes_of(self, tokens: int) -> int:
-        """The most bytes that a request with a prompt of so many tokens stores."""
+        """The most bytes that a request with a prompt of so many tokens saves."""
         return _blocks_for(tokens + ANSWER_TOKENS, self.block) * self.block_bytes
 
 

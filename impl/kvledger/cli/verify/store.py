@@ -79,7 +79,7 @@ def config_for_check(
         extra |= _TEMPORARY_STORE | {"embedded_dir": str(folder / "store")}
         if not (settings.uses_local_store or settings.rank_segment_bytes):
             extra["global_segment_size"] = Settings().global_segment_size
-        elif settings.has_auto_size:  # the check stores a few prompts, perhaps beside a store that serves
+        elif settings.has_auto_size:  # the check saves a few prompts, perhaps beside a store that serves
             extra["global_segment_size"] = modest_size(Settings().segment_bytes)
     return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
 
@@ -134,7 +134,7 @@ class Store:
         return memory is not None and memory[0] > 0
 
     def room(self) -> int | None:
-        """The bytes that the check may store. None if the master does not tell."""
+        """The bytes that the check may save. None if the master does not tell."""
         if (memory := self._memory()) is None:
             return None
         limits = [memory]

@@ -54,7 +54,7 @@ class Watch:
         """A request that has waited for a load is new to the ranks, just like a request with an own hit."""
         for request in scheduler_output.scheduled_new_reqs:
             began = real_time()
-            # vLLM may go back from the end of a hit, to rebuild the groups that nobody stores.
+            # vLLM may go back from the end of a hit, to rebuild the groups that nobody saves.
             hit = request.replay_start + self._replay_tokens if request.replay_start else request.num_computed_tokens
             self._layers = dict(self._read(request.block_ids, hit))
             self._seconds = real_time() - began

@@ -29,7 +29,7 @@ class Turn:
     forks: tuple[int, ...] = ()
     """Where other requests are known to resume, too."""
     is_prefill: bool = False
-    """Whether a decode engine may go on with the request, and store a later state."""
+    """Whether a decode engine may go on with the request, and save a later state."""
 
     def hash_at(self, position: int) -> bytes:
         return self.hashes[position // self.plan.hash_block_size - 1]
@@ -67,7 +67,7 @@ class TurnState:
 
 
 class Turns:
-    """Describes the requests of one engine as turns. `decoded` says whether the engine stores answers, too."""
+    """Describes the requests of one engine as turns. `decoded` says whether the engine saves answers, too."""
 
     def __init__(self, plan: GroupPlan, names: BlockNames, options: Options, *, decoded: bool) -> None:
         self._plan = plan
@@ -95,7 +95,7 @@ class Turns:
         return self._plan.floor(tokens - self._plan.ahead)
 
     def of(self, state: TurnState, tokens: int) -> Turn | None:
-        """The request's first `tokens` tokens, as far as this engine stores such tokens. None if they have no names."""
+        """The request's first `tokens` tokens, as far as this engine saves such tokens. None if they have no names."""
         plan = self._plan
         request = state.request
         hashes, names, name_of = self._names.hashes(request), self._names.of(request), self._names.of_pieces(request)

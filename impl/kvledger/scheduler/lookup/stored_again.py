@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 
 LOG_EVERY_S = 60.0
 FORMAT_1_IN_USE = (
-    "kvledger: a request loaded blocks of format 1. kvledger cannot check them, and stores them again with a checksum. "
+    "kvledger: a request loaded blocks of format 1. kvledger cannot check them, and saves them again with a checksum. "
     "Set read_format_1 to false when %s no longer grows, or at once if you doubt these objects"
 )
 

@@ -58,7 +58,7 @@ class Prefill(Struct, omit_defaults=True, gc=False):
     stored: Tokens = 0
     """The lookup has seen the prompt in the store up to here."""
     saved: Tokens = 0
-    """The engine was allowed to store the prompt and the answer up to here."""
+    """The engine was allowed to save the prompt and the answer up to here."""
     replayed: Tokens = 0
     """The model computes so many tokens at the end of each hit again."""
     store_block: Tokens = 0

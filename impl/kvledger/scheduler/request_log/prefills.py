@@ -44,7 +44,7 @@ class Noted(Struct, gc=False):
 
 
 class Prefills:
-    """`most_saved` tells how many leading tokens of a request this engine may store."""
+    """`most_saved` tells how many leading tokens of a request this engine may save."""
 
     def __init__(self, plan: GroupPlan, adapters: Adapters, most_saved: Callable[["Request"], int]) -> None:
         self._adapters = adapters

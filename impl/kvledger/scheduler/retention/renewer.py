@@ -77,14 +77,14 @@ class LeaseRenewer:
         return [name for name in names if name not in found]
 
     def saved(self, names: Sequence[bytes]) -> None:
-        """A store job is over. A new object has no lease, so the thread asks for it at once."""
+        """A save job is over. A new object has no lease, so the thread asks for it at once."""
         if not self.blocks:
             return
         with self._lock:
             self._search(names)
 
     def reset(self, epoch: str) -> None:
-        """Nobody can hit the old objects any more. Requests that have not ended store their blocks again."""
+        """Nobody can hit the old objects any more. Requests that have not ended save their blocks again."""
         with self._lock:
             self._holds.drop_if(lambda hold: hold.lease_id is not None)
             self._leases = self._leases_of(epoch)

@@ -65,7 +65,7 @@ class Retention:
             )
 
     def soft_pin(self, job: Job) -> bool:
-        """Whether the limit has room for soft pins on the blocks of this store job. If so, the blocks count from now on."""
+        """Whether the limit has room for soft pins on the blocks of this save job. If so, the blocks count from now on."""
         room = self._max_blocks - (self._renewer.blocks if self._renewer is not None else 0)
         if self._soft_pins.add(job.hashes, job.epoch, self.clock(), most=room):
             return True
@@ -124,7 +124,7 @@ class Retention:
             self._renewer.hold(holds, instead_of=running.hold, soft_pins=self._soft_pins.count(now))
 
     def _turn(self, state: TurnState) -> Turn | None:
-        """As far as the request may store it."""
+        """As far as the request may save it."""
         return self.turns.of(state, self.options.of(state.request).most_stored)
 
     def _hold(self, turn: Turn | None) -> Hold:

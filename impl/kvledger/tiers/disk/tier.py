@@ -214,7 +214,7 @@ class DiskTier(Tier):
     # -- writing ---------------------------------------------------------------
 
     def write(self, key: str, row: memoryview, size: int, *, durable: bool = False) -> None:
-        """Store the first `size` bytes of the row; see `write_all`."""
+        """Write the first `size` bytes of the row; see `write_all`."""
         self.write_all([Stored(key, row, size)], durable=durable)
 
     def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:

@@ -21,7 +21,7 @@ from kvledger.worker.memory.layout import WORDS, CacheLayout, LayerLayout, stack
 
 
 class InseparableHeadsError(UnsupportedError):
-    """A rank cannot find the heads in a layer's cache. It can still store whole blocks, for engines of its own size."""
+    """A rank cannot find the heads in a layer's cache. It can still save whole blocks, for engines of its own size."""
 
 
 class HeadsFirst(CacheLayout):

@@ -133,14 +133,14 @@ class LockedRankLedger:
             self._quarantined.difference_update(over)
             return stuck
 
-    def wait_report(self, timeout_s: float, *, only_stores: bool = False) -> None:
+    def wait_report(self, timeout_s: float, *, only_saves: bool = False) -> None:
         """Wait until there is something to hand out or no job is open, at most `timeout_s`.
 
-        With `only_stores`, news also wait while further stores are queued. A step for each of them would slow their copies down.
+        With `only_saves`, news also wait while further saves are queued. A step for each of them would slow their copies down.
         """
 
         def is_due() -> bool:
-            return self._ledger.has_news() and not (only_stores and self.queued_blocks(Kind.STORE))
+            return self._ledger.has_news() and not (only_saves and self.queued_blocks(Kind.STORE))
 
         with self._changed:
             self._changed.wait_for(lambda: is_due() or self._ledger.is_idle(), timeout_s)

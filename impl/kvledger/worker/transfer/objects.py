@@ -92,7 +92,7 @@ class RankObjects:
     key_space: KeySpace
     rank: int
     replicas: int
-    """Ranks with this rank's shard number, itself included. They share one object per block, and the work of storing it."""
+    """Ranks with this rank's shard number, itself included. They share one object per block, and the work of saving it."""
     checksums_of_replicas: Mapping[int, Checksum] = field(default_factory=dict)
     """For each group of `KeySpace.replicas`. A checksum covers the shard number, which is another one there."""
     state_groups: frozenset[int] = frozenset()

@@ -56,7 +56,7 @@ def test_an_engine_that_is_slow_to_exit_shows_the_cause_from_its_log(tmp_path, s
     (tmp_path / "log").write_text(LOG)
     process = mock.Mock(**{"poll.return_value": None, "wait.side_effect": subprocess.TimeoutExpired("vllm", 5)})
     with refusing(status, message) as port, pytest.raises(NotChecked) as raised:
-        Engine(process, port, "key", tmp_path / "log", tmp_path / "role").ask([1, 2], 0, load=False, store_tokens=0)
+        Engine(process, port, "key", tmp_path / "log", tmp_path / "role").ask([1, 2], 0, load=False, save_tokens=0)
     assert said in str(raised.value)
     assert "stack trace" not in str(raised.value)
 
@@ -65,10 +65,10 @@ def test_an_engine_that_is_slow_to_exit_shows_the_cause_from_its_log(tmp_path, s
 def test_the_warm_up_of_each_engine_is_in_no_row_and_saves_nothing(has_draft):
     asked = []
 
-    def ask(prompt, engine, *, load, store_tokens):
+    def ask(prompt, engine, *, load, save_tokens):
         """Each data parallel engine compiles during its first request."""
         seconds = 0.1 if any(number == engine for number, *_ in asked) else 47.0
-        asked.append((engine, prompt[0], load, store_tokens))
+        asked.append((engine, prompt[0], load, save_tokens))
         counts = {"computed": len(prompt), "from_prefix_cache": 0, "from_store": 0, "from_tiers": {MEMORY: 0, DISK: 0}}
         return Answer(tokens=[1], logprobs=[{1: 0.0}], first_token_s=seconds, held=[], **counts)
 

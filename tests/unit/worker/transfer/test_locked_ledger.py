@@ -89,12 +89,12 @@ def test_a_wait_for_a_report_is_bounded_and_none_without_a_job(running_load, mon
     running_load.wait_report(HANG_S)
 
 
-@pytest.mark.parametrize(("queued", "only_stores", "due"), [(1, True, False), (0, True, True), (1, False, True)])
-def test_news_of_a_store_wait_only_while_more_stores_are_queued(monkeypatch, queued, only_stores, due):
+@pytest.mark.parametrize(("queued", "only_saves", "due"), [(1, True, False), (0, True, True), (1, False, True)])
+def test_news_of_a_store_wait_only_while_more_stores_are_queued(monkeypatch, queued, only_saves, due):
     ledger, answers = LockedRankLedger(make_rank(*range(1, 2 + queued), running=False)), []
     ledger.copied(ledger.start(Kind.STORE).job_id)
     monkeypatch.setattr(ledger._changed, "wait_for", lambda is_due, _timeout_s: answers.append(bool(is_due())))
-    ledger.wait_report(HANG_S, **{"only_stores": True} if only_stores else {})
+    ledger.wait_report(HANG_S, **{"only_saves": True} if only_saves else {})
     assert answers == [due]
 
 

@@ -51,7 +51,7 @@ class NanError(Exception):
 
 
 class StagedSave:
-    """Runs a rank's staged saves. The thread `store` calls `gather` to fill slots, and the thread `put` calls `send` to store them.
+    """Runs a rank's staged saves. The thread `store` calls `gather` to fill slots, and the thread `put` calls `send` to put them.
 
     A job is reported as copied when `gather` ends, which releases its pins. Its result follows when its last slot has
     ended.
