@@ -36,7 +36,7 @@ def test_a_store_without_any_memory_is_told_with_the_remedy(bare_master, keys, m
     client = client_of(bare_master)
     self_test(client, keys)
     client.close(5.0)
-    assert "start a memory owner, or set global_segment_size" in caplog.text
+    assert "start a storage node, or set global_segment_size" in caplog.text
 
 
 def has_ipv6() -> bool:

@@ -33,7 +33,7 @@ MOST_FILES = 253
 
 
 class Put(msgspec.Struct):
-    """A rank's request to put the objects at `offsets` of its staging memory. `owners` are its preferred storage nodes."""
+    """A rank's request to put the objects at `offsets` of its staging memory. `owners` are its preferred memory owners."""
 
     keys: list[str]
     offsets: list[int]

@@ -46,7 +46,7 @@ class _View:
     connection: socket.socket
     spans: list[tuple[Span, Mapping]]
     endpoints: frozenset[str]
-    """How the master names the daemon's storage nodes."""
+    """How the master names the daemon's memory owners."""
     _stretches: list[tuple[int, int, int]] = field(default_factory=list, init=False)
     """The mapped part of each span: its beginning and end in the daemon, and its distance to this process's addresses."""
 
@@ -140,7 +140,7 @@ class SharedMemory:
         return Located(view, objects) if objects else None
 
     def owners(self) -> frozenset[str]:
-        """The storage nodes whose memory this process sees now."""
+        """The memory owners whose memory this process sees now."""
         return view.endpoints if (view := self._view) is not None else frozenset()
 
     def put(

@@ -28,7 +28,7 @@ class Code(IntEnum):
         -200,
         (
             "no free piece of memory is large enough for the object. The store may be full of objects that are in use, "
-            "have no memory owner, or have its free memory in small pieces between smaller objects. Add memory, or give "
+            "have no storage node, or have its free memory in small pieces between smaller objects. Add memory, or give "
             "models with very different object sizes a store each"
         ),
     )

@@ -41,10 +41,10 @@ def join_store(
     return completed(connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
 
 
-def store_health(settings: Settings, owner: str, clock: Callable[[], float] | None = None) -> Health:
-    """The judge of the store, for a rank or for the lookups. `owner` begins each log line."""
+def store_health(settings: Settings, speaker: str, clock: Callable[[], float] | None = None) -> Health:
+    """The judge of the store, for a rank or for the lookups. `speaker` begins each log line."""
     pauses = {"pause_s": settings.breaker_open_s, "longest_s": LONGEST_BREAK_S}
-    return Health(Faults(owner), clock or running_time, failures=settings.breaker_failures, **pauses)
+    return Health(Faults(speaker), clock or running_time, failures=settings.breaker_failures, **pauses)
 
 
 def join_for_engine(

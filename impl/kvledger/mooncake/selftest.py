@@ -28,13 +28,13 @@ MARK = f"r0@g{TEST_GROUP}@"
 """Stands behind the prefix in the keys of these objects. Only hex digits may follow."""
 
 UNREACHABLE = (
-    "the master answers, but this host does not reach the memory that it names: on the host of each memory owner, TCP ports "
+    "the master answers, but this host does not reach the memory that it names: on the host of each storage node, TCP ports "
     "15000 to 17000 must be open, and local_hostname an address that leads there from here, if it is set. Or some hosts use IPv6 "
     "and others IPv4: set MC_USE_IPV6=1 in every process that joins the store, or in none. All processes need the same protocol"
 )
 _REMEDIES: dict[int, str] = {
-    Code.SEGMENT_NOT_FOUND: "no process gives the store memory: start a memory owner, or set global_segment_size",
-    Code.NO_AVAILABLE_HANDLE: "if no process gives the store memory, start a memory owner, or set global_segment_size",
+    Code.SEGMENT_NOT_FOUND: "no process gives the store memory: start a storage node, or set global_segment_size",
+    Code.NO_AVAILABLE_HANDLE: "if no process gives the store memory, start a storage node, or set global_segment_size",
     Code.TENANT_QUOTA_EXCEEDED: "the master lists the quotas at /api/v1/tenant_quotas",
     Code.TENANT_NOT_REGISTERED: "register the tenant with the master, or correct tenant_id",
     Code.TRANSFER_FAIL: UNREACHABLE,

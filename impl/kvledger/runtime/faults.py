@@ -26,10 +26,10 @@ NAN_ADVICE = (
 
 
 class Faults:
-    """Counters by kind and one rate-limited line each. `owner` begins each line. Thread-safe; nothing here raises."""
+    """Counters by kind and one rate-limited line each. `speaker` begins each line. Thread-safe; nothing here raises."""
 
-    def __init__(self, owner: str, *, interval_s: float = INTERVAL_S, clock: Callable[[], float] = real_time) -> None:
-        self._owner = owner
+    def __init__(self, speaker: str, *, interval_s: float = INTERVAL_S, clock: Callable[[], float] = real_time) -> None:
+        self._speaker = speaker
         self._interval_s = interval_s
         self._clock = clock
         self._lock = threading.Lock()
@@ -90,7 +90,7 @@ class Faults:
                 return
             self._told[kind] = (now, total)
         more = "" if total - before == 1 else f", {total - before} times since the last line"
-        logger.log(level, "kvledger %s: %s%s: %s", self._owner, kind, more, meaning, exc_info=error)
+        logger.log(level, "kvledger %s: %s%s: %s", self._speaker, kind, more, meaning, exc_info=error)
 
     def flush(self) -> None:
         """Say what was counted and not told, before the end."""
@@ -100,7 +100,7 @@ class Faults:
             self._told.update((kind, (self._clock(), count)) for kind, count in counts.items())
         for kind, more in left.items():
             if more:
-                logger.info("kvledger %s: %s, %d more since the last line", self._owner, kind, more)
+                logger.info("kvledger %s: %s, %d more since the last line", self._speaker, kind, more)
 
 
 class Contained:

@@ -589,7 +589,7 @@ class Settings:
     store_owners: int | None = setting(
         None,
         config_values.optional(config_values.count(at_least=1)),
-        "The number of storage nodes (memory owners) across which the local store or `kvledger store` splits its "
+        "The number of memory owners across which the local store or `kvledger store` splits its "
         "memory, up to 32. The default is at most 8, depending on the host's cores and GPUs. Raise it if transfers "
         "over TCP are slow while cores are idle.",
         group=Group.TRANSFERS,

@@ -124,7 +124,7 @@ def read_sources(
                 ignored.append(f"{shown} ({source}): ignored, {reason}")
     if values.get("global_segment_size") == config_values.AUTO and values.get("mode") == "standalone-store":
         shown = f"global_segment_size = 'auto' ({sources['global_segment_size']})"
-        ignored.append(f"{shown}: ignored, {NO_AUTO_SIZE}; give the memory owners a size")
+        ignored.append(f"{shown}: ignored, {NO_AUTO_SIZE}; give the storage nodes a size")
     return values, sources, ignored
 
 

@@ -155,9 +155,9 @@ def share_memory(
 
 
 def make_placement(storage: Storage, client: StoreClient, shard: int, shared: SharedMemory | None) -> Placement | None:
-    """The object that chooses a storage node for each save, or None if there is nothing to choose.
+    """The object that chooses a memory owner for each save, or None if there is nothing to choose.
 
-    The storage nodes of a local store all end together, so a choice among them would protect no hit.
+    The memory owners of a local store all end together, so a choice among them would protect no hit.
     """
     if storage.is_local or storage.settings.preferred_segment or storage.settings.master_http == "off":
         return None

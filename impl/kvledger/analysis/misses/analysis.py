@@ -61,38 +61,38 @@ class Analysis:
         parts.append(Part(Cause.NEW, "", rest))
         return [part for part in parts if part.tokens > 0]
 
-    def _earlier(self, owner: int) -> tuple[Request, Prefill]:
-        request = self._trace[owner - 1]
+    def _earlier(self, holder: int) -> tuple[Request, Prefill]:
+        request = self._trace[holder - 1]
         if request.prefill is None:
-            raise ValueError(f"request {owner} owns ids although it has no prefill; report this")
+            raise ValueError(f"request {holder} holds ids although it has no prefill; report this")
         return request, request.prefill
 
     def _missed_prefix(self, request: Request, prefill: Prefill, prefix: Prefix) -> Iterator[Part]:
         first = prefill.hit + prefill.replayed  # no hit would save these tokens
-        if prefill.reason not in STORE_LACKS_BLOCK or not prefix.owner:
-            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - first, prefix.owner)
+        if prefill.reason not in STORE_LACKS_BLOCK or not prefix.holder:
+            yield Part(Cause.NOT_LOADED, prefill.reason, prefix.end - first, prefix.holder)
             return
         begin = min(max(first, prefill.stored), prefix.end)
-        owner, earlier = self._earlier(prefix.owner)
+        holder, earlier = self._earlier(prefix.holder)
         block = prefill.store_block or 1
-        owners_state = (
-            (owner.tokens - 1) // block * block
+        holders_state = (
+            (holder.tokens - 1) // block * block
         )  # a request saves a state behind its prompt's last whole block
-        if prefill.reason == "no_state" and first < owners_state <= prefix.end:
+        if prefill.reason == "no_state" and first < holders_state <= prefix.end:
             begin = first
-        yield Part(Cause.NOT_LOADED, prefill.reason, begin - first, prefix.owner)
+        yield Part(Cause.NOT_LOADED, prefill.reason, begin - first, prefix.holder)
         if begin // block == prefix.end // block and not prefix.is_whole_prompt:  # a fork within a block
-            yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin, prefix.owner)
+            yield Part(Cause.NOT_LOADED, "no_state", prefix.end - begin, prefix.holder)
         else:
-            detail = self._eviction_detail(request, owner)
-            yield from _not_in_store(request, prefill, owner, earlier, begin, prefix, detail)
+            detail = self._eviction_detail(request, holder)
+            yield from _not_in_store(request, prefill, holder, earlier, begin, prefix, detail)
 
-    def _eviction_detail(self, request: Request, owner: Request) -> str:
+    def _eviction_detail(self, request: Request, holder: Request) -> str:
         """With write-back, no request log tells whether the store ever had a block."""
-        facts = self._trace.facts.get(owner.engine)
+        facts = self._trace.facts.get(holder.engine)
         if facts is None or not facts.writes_back:
             return ""
-        return "or_not_written_back" if owner.engine == request.engine else "or_in_other_engine"
+        return "or_not_written_back" if holder.engine == request.engine else "or_in_other_engine"
 
     def _changed(self, request: Request, prefill: Prefill, prefix: Prefix, text: KnownText) -> Iterator[Part]:
         """Known text follows a change if it comes from another version of this prompt. A file that is read twice does not."""
@@ -119,46 +119,46 @@ class Analysis:
 
     def _source(self, request: Request, prefix: Prefix, text: KnownText) -> _Source:
         """Usually the request that has last computed the text. But all conversations may end with the same short reminder."""
-        last, earlier = self._earlier(text.middle_owner)
+        last, earlier = self._earlier(text.middle_holder)
         shared_blocks = _shared_blocks(request, last)
         if (
-            prefix.owner
+            prefix.holder
             and not prefix.is_whole_prompt
             and prefix.end - shared_blocks * request.block_tokens > text.tokens
         ):
-            previous, of_previous = self._earlier(prefix.owner)
+            previous, of_previous = self._earlier(prefix.holder)
             if (shift := shift_of(text, of_previous.marks)) is not None:
-                return _Source(prefix.owner, previous, of_previous, _shared_blocks(request, previous), shift)
-        return _Source(text.middle_owner, last, earlier, shared_blocks, shift_of(text, earlier.marks) or 0)
+                return _Source(prefix.holder, previous, of_previous, _shared_blocks(request, previous), shift)
+        return _Source(text.middle_holder, last, earlier, shared_blocks, shift_of(text, earlier.marks) or 0)
 
     def _first_change(self, request: Request, prefix: Prefix, source: _Source) -> Position | None:
         """A prompt may begin like a stored version, as with an earlier order of tools. Its known prefix then passes the change."""
         if prefix.end == source.shared_blocks * request.block_tokens:
             return None
-        if prefix.owner == source.number:  # the prompts are equal up to there, so the change has moved on
+        if prefix.holder == source.number:  # the prompts are equal up to there, so the change has moved on
             return None
         related = [request, source.request]
-        if prefix.owner:
-            related.append(self._earlier(prefix.owner)[0])
+        if prefix.holder:
+            related.append(self._earlier(prefix.holder)[0])
         versions = [_id_at(one, source.shared_blocks) for one in related]
         positions = [self._changes[version] for version in versions if version in self._changes]
         passed = [position for position in positions if position.first < prefix.end]
         return min(passed, key=attrgetter("end"), default=None)
 
     def _other_keys(self, prefill: Prefill, text: KnownText) -> Iterator[Part]:
-        _, earlier = self._earlier(text.middle_owner)
+        _, earlier = self._earlier(text.middle_holder)
         if shift_of(text, earlier.marks) != 0:  # equal keys would not have given a hit
             return
         for detail, field in (("weights", "weights"), ("adapter", "adapter"), ("salt", "tenant")):
             if getattr(earlier, field) != getattr(prefill, field):
-                yield Part(Cause.OTHER_KEYS, detail, text.tokens, text.middle_owner)
+                yield Part(Cause.OTHER_KEYS, detail, text.tokens, text.middle_holder)
                 return
 
 
 def _not_in_store(
     request: Request,
     prefill: Prefill,
-    owner: Request,
+    holder: Request,
     earlier: Prefill,
     begin: int,
     prefix: Prefix,
@@ -169,19 +169,19 @@ def _not_in_store(
     saved_end = max(begin, min(end, earlier.saved))
     if saved_end < min(end, begin + earlier.fine_tokens):  # the last tokens before the limit have filled no block
         saved_end = begin
-    why_not_saved = "answer" if earlier.saved >= owner.tokens else "forbidden"
-    yield Part(Cause.NEVER_STORED, why_not_saved, end - saved_end, prefix.owner)
+    why_not_saved = "answer" if earlier.saved >= holder.tokens else "forbidden"
+    yield Part(Cause.NEVER_STORED, why_not_saved, end - saved_end, prefix.holder)
     admitted_at_ms = request.at_ms + prefill.admitted_ms
-    owner_ended_at_ms = owner.at_ms + earlier.ended_ms
-    idle_ms = admitted_at_ms - owner_ended_at_ms
-    overlaps = request.at_ms < owner_ended_at_ms  # the lookup may begin before the admission
+    holder_ended_at_ms = holder.at_ms + earlier.ended_ms
+    idle_ms = admitted_at_ms - holder_ended_at_ms
+    overlaps = request.at_ms < holder_ended_at_ms  # the lookup may begin before the admission
     evicted_end = saved_end
     may_wait_for_save = eviction_detail != "or_in_other_engine"  # otherwise a later request would miss, too
-    if may_wait_for_save and overlaps and admitted_at_ms < _computed_at_ms(owner, earlier) + SAVE_MS:
-        was_admitted_first = owner.at_ms + earlier.admitted_ms <= admitted_at_ms
+    if may_wait_for_save and overlaps and admitted_at_ms < _computed_at_ms(holder, earlier) + SAVE_MS:
+        was_admitted_first = holder.at_ms + earlier.admitted_ms <= admitted_at_ms
         evicted_end = max(begin, min(saved_end, earlier.hit)) if was_admitted_first else begin
-    yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end, prefix.owner)
-    yield Part(Cause.EVICTED, eviction_detail, evicted_end - begin, prefix.owner, idle_s=max(0, idle_ms) / 1000)
+    yield Part(Cause.NEVER_STORED, "concurrent", saved_end - evicted_end, prefix.holder)
+    yield Part(Cause.EVICTED, eviction_detail, evicted_end - begin, prefix.holder, idle_s=max(0, idle_ms) / 1000)
 
 
 def _computed_at_ms(request: Request, prefill: Prefill) -> float:

@@ -12,17 +12,17 @@ class Distances:
         self._reused = array("q", [0]) * (requests + 1)
         """A Fenwick tree of the tokens that later requests have used again. It sums from a request to the last request."""
 
-    def add(self, number: int, tokens: int, owner: int, reused: int) -> int:
-        """The request begins with `reused` tokens of the request `owner`. Returns the distinct tokens from `owner` on."""
+    def add(self, number: int, tokens: int, holder: int, reused: int) -> int:
+        """The request begins with `reused` tokens of the request `holder`. Returns the distinct tokens from `holder` on."""
         self._total_before[number] = self._total
         self._total += tokens
         tree = self._reused
-        index = owner
+        index = holder
         while index:
             tree[index] += reused
             index &= index - 1
-        distance = self._total - self._total_before[owner]
-        index = owner
+        distance = self._total - self._total_before[holder]
+        index = holder
         while 0 < index < number:
             distance -= tree[index]
             index += index & -index

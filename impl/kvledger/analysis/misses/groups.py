@@ -22,10 +22,10 @@ class Groups:
         self._open: defaultdict[tuple[int, str | None], Tally] = defaultdict(Tally)
 
     def add(
-        self, number: int, prefix_owner: int, tenant: str | None, prompt_tokens: int, parts: Sequence[Part]
+        self, number: int, prefix_holder: int, tenant: str | None, prompt_tokens: int, parts: Sequence[Part]
     ) -> None:
         """A prompt that changes before its first id has no known prefix. It joins the request that had its text."""
-        related = prefix_owner or max([part.earlier for part in parts], default=0)
+        related = prefix_holder or max([part.earlier for part in parts], default=0)
         group = self._group_of[number] = self._group_of[related] or number
         self._open[group, tenant].add(number, prompt_tokens, parts)
         if len(self._open) > MOST_OPEN:

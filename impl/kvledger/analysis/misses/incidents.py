@@ -49,14 +49,14 @@ class IncidentFinder:
             self._answered = number
         self._last_answered[number] = self._answered
         tokens = max(request.tokens, prefill.saved) + STATES_PER_REQUEST * self._state_tokens
-        distance = self._distances.add(number, tokens, prefix.owner, prefix.of_owner)
-        if prefix.owner and prefill.stored >= prefix.of_owner:
-            self._hits.extend((prefix.owner, number, distance))
+        distance = self._distances.add(number, tokens, prefix.holder, prefix.of_holder)
+        if prefix.holder and prefill.stored >= prefix.of_holder:
+            self._hits.extend((prefix.holder, number, distance))
         for part in parts:
             if part.detail == NO_ANSWER:
                 self._add_unanswered(request.at_ms, part.tokens)
             elif part.cause is Cause.EVICTED and not part.detail and prefill.reason != "no_state":  # states go early
-                self._misses.extend((self._last_answered[prefix.owner], number, distance, part.tokens))
+                self._misses.extend((self._last_answered[prefix.holder], number, distance, part.tokens))
 
     def _add_unanswered(self, at_ms: float, tokens: int) -> None:
         if self._outages and at_ms - self._outages[-1].end_ms < OUTAGE_GAP_MS:

@@ -28,11 +28,11 @@ class Prefix(NamedTuple):
     """The longest prefix that an earlier request or the store has had."""
 
     end: int
-    owner: int
+    holder: int
     is_whole_prompt: bool
-    """Whether the prefix covers the owner's prompt, as far as ids can tell."""
-    of_owner: int
-    """So many tokens are surely the owner's."""
+    """Whether the prefix covers the holder's prompt, as far as ids can tell."""
+    of_holder: int
+    """So many tokens are surely the holder's."""
 
 
 class KnownText(NamedTuple):
@@ -44,7 +44,7 @@ class KnownText(NamedTuple):
     """Whether the first mark behind the prefix is known."""
     middle_id: int
     middle_position: int
-    middle_owner: int
+    middle_holder: int
 
 
 class Match(NamedTuple):
@@ -79,13 +79,13 @@ class Matcher:
 
         marks = _marks([one.prefill.marks for one in batch])
         keys = np.array([_keys_number(one.prefill.weights, one.prefill.adapter, one.prefill.tenant) for one in batch])
-        owners = self._seen.take_over(marks.ids ^ keys[marks.rows], numbers[marks.rows])
-        owners_elsewhere = self._seen.take_over(marks.ids, numbers[marks.rows])
-        owners_elsewhere[owners != NOBODY] = NOBODY
+        holders = self._seen.take_over(marks.ids ^ keys[marks.rows], numbers[marks.rows])
+        holders_elsewhere = self._seen.take_over(marks.ids, numbers[marks.rows])
+        holders_elsewhere[holders != NOBODY] = NOBODY
 
         begins = np.array([prefix.end for prefix in prefixes])
-        texts = _known_texts(marks, owners, begins, self._tokens[numbers])
-        texts_elsewhere = _known_texts(marks, owners_elsewhere, begins, self._tokens[numbers])
+        texts = _known_texts(marks, holders, begins, self._tokens[numbers])
+        texts_elsewhere = _known_texts(marks, holders_elsewhere, begins, self._tokens[numbers])
         for row, prefix in enumerate(prefixes):
             yield Match(prefix, texts.get(row), texts_elsewhere.get(row))
 
@@ -98,23 +98,23 @@ class Matcher:
         fine_blocks = _blocks([one.prefill.fine_ids for one in batch], first_fine, fine_tokens)
 
         ends = np.zeros_like(tokens)
-        owners = np.zeros_like(tokens)
+        holders = np.zeros_like(tokens)
         # Some fine ids equal the other ids. They are inverted, or a request would find its own ids.
         for ids, rows, positions in (blocks, fine_blocks._replace(ids=~fine_blocks.ids)):
             earlier = self._seen.take_over(ids, numbers[rows])
             (known,) = np.nonzero((earlier != NOBODY) & (positions > ends[rows]) & (positions <= tokens[rows]))
             ends[rows[known]] = positions[known]  # the last value of a row stays
-            owners[rows[known]] = earlier[known]
+            holders[rows[known]] = earlier[known]
 
-        of_owners = ends.tolist()
+        of_holders = ends.tolist()
         in_store = np.minimum([_found(one.prefill) for one in batch], tokens)
         is_lost = ends > in_store
         ends = np.maximum(ends, in_store)
-        is_whole_prompt = (owners != NOBODY) & (self._tokens[owners] < ends + fine_tokens + WINDOW)
-        # The last tokens of the owner's prompt or answer have no id, and share the fate of the tokens before them.
-        owner_ends = np.where(ends > self._tokens[owners], self._with_answer[owners], self._tokens[owners])
-        ends = np.where(is_lost & (owner_ends < ends + fine_tokens), np.clip(owner_ends, ends, tokens), ends)
-        return list(map(Prefix, ends.tolist(), owners.tolist(), is_whole_prompt.tolist(), of_owners))
+        is_whole_prompt = (holders != NOBODY) & (self._tokens[holders] < ends + fine_tokens + WINDOW)
+        # The last tokens of the holder's prompt or answer have no id, and share the fate of the tokens before them.
+        holder_ends = np.where(ends > self._tokens[holders], self._with_answer[holders], self._tokens[holders])
+        ends = np.where(is_lost & (holder_ends < ends + fine_tokens), np.clip(holder_ends, ends, tokens), ends)
+        return list(map(Prefix, ends.tolist(), holders.tolist(), is_whole_prompt.tolist(), of_holders))
 
 
 def _found(prefill: Prefill) -> int:
@@ -146,13 +146,13 @@ def _marks(packed: Sequence[bytes]) -> _Entries:
     return _Entries(marks >> POSITION_BITS, rows, marks & (1 << POSITION_BITS) - 1)
 
 
-def _known_texts(marks: _Entries, owners: Numbers, begins: Numbers, ends: Numbers) -> dict[int, KnownText]:
+def _known_texts(marks: _Entries, holders: Numbers, begins: Numbers, ends: Numbers) -> dict[int, KnownText]:
     """By row. Only the marks from a row's begin up to its end count."""
-    if not owners.any():
+    if not holders.any():
         return {}
     is_within = (marks.positions >= begins[marks.rows]) & (marks.positions + WINDOW <= ends[marks.rows])
     ids, rows, positions = (column[is_within] for column in marks)
-    owners = owners[is_within]
+    holders = holders[is_within]
 
     # Each token counts like its nearest mark. So two marks share a gap, but the outer marks have their gaps alone.
     is_first = np.diff(rows, prepend=-1) != 0
@@ -161,14 +161,14 @@ def _known_texts(marks: _Entries, owners: Numbers, begins: Numbers, ends: Number
     behind = np.where(is_last, ends[rows] - positions, np.diff(positions, append=0) // 2)
     tokens = before.clip(0, LONGEST_GAP // 2) + behind.clip(0, LONGEST_GAP // 2)
 
-    (known,) = owners.nonzero()
+    (known,) = holders.nonzero()
     (starts,) = np.diff(rows[known], prepend=-1).nonzero()
     counts = np.diff(starts, append=len(known))
     first = known[starts]
     middle = known[starts + counts // 2]
     last = known[starts + counts - 1]
     sums = np.add.reduceat(tokens[known], starts)
-    fields = sums, positions[last], is_first[first], ids[middle], positions[middle], owners[middle]
+    fields = sums, positions[last], is_first[first], ids[middle], positions[middle], holders[middle]
     texts = map(KnownText, *(field.tolist() for field in fields))
     return dict(zip(rows[first].tolist(), texts, strict=True))
 

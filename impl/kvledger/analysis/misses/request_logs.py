@@ -38,7 +38,7 @@ def tally_logs(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> 
             tallies.periods.append(Period(request.at_ms))
         tallies.periods[-1].add(request.tokens, parts)
         tenant = _row_of_tenant(tallies, prefill.tenant) if by_tenant else None
-        groups.add(number, match.prefix.owner, tenant, request.tokens, parts)
+        groups.add(number, match.prefix.holder, tenant, request.tokens, parts)
         finder.add(one, match.prefix, parts)
         arrivals_ms[number] = request.at_ms
         tallies.engines.add(request.engine)

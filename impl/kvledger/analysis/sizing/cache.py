@@ -53,7 +53,7 @@ class Cache:
         self._prompt_place = overlaps.prompt_place
         self._end_place = overlaps.end_place
         self._first_run = overlaps.first_run
-        self._owner = overlaps.owner
+        self._holder = overlaps.holder
         self._run_end = overlaps.run_end
         self._position = overlaps.position
         self._parent = overlaps.parent
@@ -65,7 +65,7 @@ class Cache:
 
         self._free = float(size)
         self._oldest = 0
-        # The cache has these blocks of each owner:
+        # The cache has these blocks of each holder:
         self._first = array("q", [0]) * requests
         self._end = array("q", [0]) * requests
         # A state is named by its place. Request n numbers its uses of states from `USES * n`.
@@ -112,11 +112,11 @@ class Cache:
         """Returns how many of the request's first blocks the cache has."""
         stored = 0
         for run in range(self._first_run[number], self._first_run[number + 1]):
-            owner = self._owner[run]
+            holder = self._holder[run]
             end = self._position[self._run_end[run]]
-            if self._end[owner] > self._first[owner]:
-                stored = min(end, self._end[owner])
-            self._first[owner] = end
+            if self._end[holder] > self._first[holder]:
+                stored = min(end, self._end[holder])
+            self._first[holder] = end
         self._end[number] = self._position[self._end_place[number]]
         return stored
 
@@ -190,7 +190,7 @@ class Cache:
                 heapq.heappush(self._superseded, self._last_use[state])
 
     def _evict(self, written: float) -> None:
-        """One state, or blocks of the oldest owner; or else the next request becomes the oldest."""
+        """One state, or blocks of the oldest holder; or else the next request becomes the oldest."""
         oldest = self._oldest
         blocks = self._end[oldest] - self._first[oldest]
         use = self._oldest_use() if self._state_sizes[oldest] else NEVER

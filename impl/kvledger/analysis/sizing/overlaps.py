@@ -29,7 +29,7 @@ class Overlaps:
         self.end_place = array("q")  # behind the answer, if that is stored
         self.first_run = array("q", [0])
         # For each run, in the prompt's order:
-        self.owner = array("q")
+        self.holder = array("q")
         self.run_end = array("q")  # a place
         # For each place:
         self.position = array("q", [0])
@@ -53,7 +53,7 @@ class _Finder:
     def __init__(self, request_at: Callable[[int], Request]) -> None:
         self.found = Overlaps()
         self._request_at = request_at
-        self._owners: dict[int, int] = {}  # by the prefix that ends with the first block which a request still owns
+        self._holders: dict[int, int] = {}  # by the prefix that ends with the first block which a request still owns
         self._places = {_prefix(b"", 0): ROOT}
 
     def add(self, number: int) -> None:
@@ -65,27 +65,27 @@ class _Finder:
         if found.position[end] < blocks:
             end = self._new_place(ids, blocks, parent=end)
         if ids:
-            self._owners[_prefix(ids, 1)] = number
+            self._holders[_prefix(ids, 1)] = number
         prompt = min(blocks, request.tokens // request.block_tokens)
         found.prompt_place.append(self._place(ids, prompt, end))
         found.end_place.append(end)
         found.block_tokens.append(request.block_tokens)
-        found.first_run.append(len(found.owner))
+        found.first_run.append(len(found.holder))
 
     def _take_over(self, ids: bytes, blocks: int) -> int:
         """Adds the request's runs, and returns the place where they end."""
         found = self.found
         place = ROOT
         shared = 0
-        while shared < blocks and (owner := self._owners.pop(_prefix(ids, shared + 1), None)) is not None:
-            place = found.end_place[owner]
+        while shared < blocks and (holder := self._holders.pop(_prefix(ids, shared + 1), None)) is not None:
+            place = found.end_place[holder]
             shared = found.position[place]
-            if self._places.get(_prefix(ids, shared)) != place:  # the owner keeps its end
-                earlier = self._request_at(owner).ids
+            if self._places.get(_prefix(ids, shared)) != place:  # the holder keeps its end
+                earlier = self._request_at(holder).ids
                 shared = _shared_blocks(ids, earlier)
-                self._owners[_prefix(earlier, shared + 1)] = owner
+                self._holders[_prefix(earlier, shared + 1)] = holder
                 place = self._place(ids, shared, place)
-            found.owner.append(owner)
+            found.holder.append(holder)
             found.run_end.append(place)
         return place
 

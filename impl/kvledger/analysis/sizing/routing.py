@@ -55,7 +55,7 @@ def _earlier_turns(traffic: Traffic) -> list[int | None]:
         last_run = overlaps.first_run[number + 1] - 1
         if last_run < overlaps.first_run[number]:
             continue
-        earlier = overlaps.owner[last_run]
+        earlier = overlaps.holder[last_run]
         place = overlaps.run_end[last_run]
         shared = overlaps.position[place]
         earlier_blocks = overlaps.position[overlaps.prompt_place[earlier]]

@@ -28,11 +28,11 @@ class _Entry(Line, kw_only=True, gc=False):
 _Turn = tuple[Text, _Entry]
 
 
-def add_own_ids(line: Line, owner: object) -> None:
-    """Gives the full blocks without an id such ids as only the lines of this owner have."""
+def add_own_ids(line: Line, holder: object) -> None:
+    """Gives the full blocks without an id such ids as only the lines of this holder have."""
     full = line.input_length // line.block_tokens
     if len(line.hash_ids) < full:
-        first = xxhash.xxh3_64_intdigest(ascii(owner).encode()) >> 1
+        first = xxhash.xxh3_64_intdigest(ascii(holder).encode()) >> 1
         line.hash_ids.extend(range(first + len(line.hash_ids), first + full))
 
 

@@ -35,19 +35,19 @@ class Engines:
         self.first_run = array("i", [0]) * requests
         self.end_run = array("i", [0]) * requests
         # For each run:
-        self.owner = array("i")
+        self.holder = array("i")
         self.run_end = array("i")  # a position
 
     def add(self, cache_tokens: float, numbers: Sequence[int], overlaps: Overlaps) -> None:
         for number, (first, end) in zip(numbers, pairwise(overlaps.first_run), strict=True):
             self.engine[number] = len(self.cache_tokens)
-            self.first_run[number] = len(self.owner) + first
-            self.end_run[number] = len(self.owner) + end
+            self.first_run[number] = len(self.holder) + first
+            self.end_run[number] = len(self.holder) + end
         for number, later in pairwise(numbers):
             self.next_request[number] = later
         self.cache_tokens.append(cache_tokens)
         self.first_request.append(numbers[0])
-        self.owner.extend(numbers[owner] for owner in overlaps.owner)
+        self.holder.extend(numbers[holder] for holder in overlaps.holder)
         self.run_end.extend(overlaps.position[place] for place in overlaps.run_end)
 
 
@@ -108,14 +108,14 @@ class WriteBackStore:
         self._next_request = engines.next_request
         self._first_run = engines.first_run
         self._end_run = engines.end_run
-        self._owner = engines.owner
+        self._holder = engines.holder
         self._run_end = engines.run_end
 
         # For each engine:
         self._oldest_request = engines.first_request[:]
         self._dirty_tokens = array("q", [0]) * len(engines.cache_tokens)
         self._largest_load = array("d", [0]) * len(engines.cache_tokens)
-        # These blocks of each owner are dirty:
+        # These blocks of each holder are dirty:
         self._first_dirty = array("i", [0]) * requests
         self._end_dirty = array("i", [0]) * requests
 
@@ -126,7 +126,7 @@ class WriteBackStore:
         self._oldest = NO_EXTENT
         self._newest = NO_EXTENT
         self._extents = 0
-        # Each request causes at most three uses: its load, a save of some owner's end, and the save of its own rest.
+        # Each request causes at most three uses: its load, a save of some holder's end, and the save of its own rest.
         # A use splits at most one extent, and adds one on each of at most log2(places) + 1 paths.
         most = 1 + 3 * requests * (1 + len(paths).bit_length())
         self._path = _zeros(most)
@@ -162,10 +162,10 @@ class WriteBackStore:
         block_tokens = self._block_tokens[number]
         blocks = self._position[self._end_place[number]]
         for run in range(self._first_run[number], self._end_run[number]):
-            owner = self._owner[run]
-            taken = min(self._run_end[run], self._end_dirty[owner]) - self._first_dirty[owner]
-            self._dirty_tokens[engine] -= max(0, taken) * self._block_tokens[owner]
-            self._first_dirty[owner] = self._run_end[run]
+            holder = self._holder[run]
+            taken = min(self._run_end[run], self._end_dirty[holder]) - self._first_dirty[holder]
+            self._dirty_tokens[engine] -= max(0, taken) * self._block_tokens[holder]
+            self._first_dirty[holder] = self._run_end[run]
         # A load takes all its blocks at once, so the dirty blocks that it evicts are lost.
         lost_tokens = self._dirty_tokens[engine] - max(0.0, cache - hit * block_tokens)
         self._end_dirty[number] = blocks
@@ -178,16 +178,16 @@ class WriteBackStore:
         """The oldest dirty blocks leave. The first of them are lost, and the others are saved."""
         while self._dirty_tokens[engine] > most_dirty_tokens:
             excess = self._dirty_tokens[engine] - most_dirty_tokens
-            owner = self._oldest_request[engine]
-            block_tokens = self._block_tokens[owner]
-            end = self._end_dirty[owner]
-            first = max(self._first_dirty[owner], end - math.ceil(excess / block_tokens))
+            holder = self._oldest_request[engine]
+            block_tokens = self._block_tokens[holder]
+            end = self._end_dirty[holder]
+            first = max(self._first_dirty[holder], end - math.ceil(excess / block_tokens))
             if first >= end:
-                self._oldest_request[engine] = self._next_request[owner]
+                self._oldest_request[engine] = self._next_request[holder]
                 continue
-            self._end_dirty[owner] = first
+            self._end_dirty[holder] = first
             self._dirty_tokens[engine] -= (end - first) * block_tokens
-            self._use(owner, first, end - max(0, math.ceil(lost_tokens / block_tokens)))
+            self._use(holder, first, end - max(0, math.ceil(lost_tokens / block_tokens)))
             lost_tokens -= (end - first) * block_tokens
 
     # -- the store -------------------------------------------------------------

@@ -118,9 +118,9 @@ def test_a_distance_counts_each_token_once():
     latest = {}  # by conversation: its request and its tokens
     for number in range(1, 301):
         conversation = chance.randrange(20)
-        owner, reused = latest.get(conversation, (0, 0))
+        holder, reused = latest.get(conversation, (0, 0))
         tokens = reused + chance.randrange(1, 100)
         latest[conversation] = number, tokens
-        distance = distances.add(number, tokens, owner, reused)
-        if owner:
-            assert distance == sum(tokens for request, tokens in latest.values() if request >= owner)
+        distance = distances.add(number, tokens, holder, reused)
+        if holder:
+            assert distance == sum(tokens for request, tokens in latest.values() if request >= holder)

@@ -295,7 +295,7 @@ class StagedSave:
         return answers
 
     def _calls(self, batches: list[SlotBatch]) -> Iterator[list[tuple[SlotBatch, int]]]:
-        """Divide the objects into calls. All objects of a call prefer the same storage node."""
+        """Divide the objects into calls. All objects of a call prefer the same memory owner."""
         calls: dict[tuple[str, ...], list[tuple[SlotBatch, int]]] = {}
         for batch in batches:
             if batch.rows:

@@ -22,7 +22,7 @@ from kvledger.worker.transfer.objects import Named, RankObjects
 RANGES_PER_CALL = 512
 """Over TCP a client that queues some 2,048 ranges for one peer is stuck (contract S-11)."""
 NOT_IN_MEMORY = "a disk or an unknown owner"
-"""Stands for the storage node of each object for which the master names no memory."""
+"""Stands for the memory owner of each object for which the master names no memory."""
 
 
 class StoreCallError(RuntimeError):
@@ -48,7 +48,7 @@ def _moving(motions: Sequence[Motion], call: Callable[[], list[int]]) -> list[in
 class StoreCalls:
     """Wraps a rank's store client. Each call is watched for silence and counted, and marks the memory in which it moves bytes.
 
-    A put uses shared memory if it can. While a storage node is silent, gets from the other nodes go on. This class is
+    A put uses shared memory if it can. While a memory owner is silent, gets from the other owners go on. This class is
     thread-safe.
     """
 
@@ -99,7 +99,7 @@ class StoreCalls:
             self.meter.add(metrics.BYTES, moved, rank, operation)
 
     def owners_for(self, blocks: Named) -> tuple[str, ...]:
-        """The storage nodes that the puts of these blocks prefer. Every rank follows shard 0, so that the ranks agree."""
+        """The memory owners that the puts of these blocks prefer. Every rank follows shard 0, so that the ranks agree."""
         if self.placement is None:
             return ()
         beside = blocks.beside and self.objects.key_space.object_key(shard=0, name=blocks.beside, epoch=blocks.epoch)
@@ -186,7 +186,7 @@ class StoreCalls:
     def _around_silent_owners(self, read: Callable[..., list[int]], *columns: list[Any]) -> list[int]:
         """Call `read` with these columns, the first of which has the keys, and return its codes.
 
-        While some call is silent, each storage node gets its own call, so that one dead node does not hold up the
+        While some call is silent, each memory owner gets its own call, so that one dead owner does not hold up the
         others.
         """
         if not self.silence.threads():
