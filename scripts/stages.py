@@ -29,7 +29,7 @@ NEWEST_PYTHON = Stage(
         "tests/unit",
         "tests/integration/test_cli.py",
         "tests/integration/test_engine_events.py",
-        "tests/integration/test_folder.py",
+        "tests/integration/test_disk_tier.py",
         "tests/integration/test_local_store.py",
         "tests/integration/test_metrics.py",
         "tests/integration/test_shared_memory.py",

@@ -13,7 +13,7 @@ import torch
 from kvledger.cli import disk_check, doctor
 from kvledger.cli.verify.store import config_for_check
 from kvledger.keys import Heads, KeySpace, parse_key
-from kvledger.local_store import known_folders
+from kvledger.local_store import known_disk_tiers
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.plugin import NAME
@@ -185,14 +185,14 @@ def test_an_engine_can_decline_a_folder_and_the_store_command_replaces_the_start
 
 def test_a_running_store_knows_a_folder_whose_note_the_command_cannot_see(folder, directory, start_store):
     start_store(disk_dir=str(folder.root))
-    known_folders.note_of(directory, str(folder.root)).unlink()
+    known_disk_tiers.note_of(directory, str(folder.root)).unlink()
     assert "3 files removed" in kvledger("clear", "team@ns", "--yes").stdout
 
 
 def test_clear_is_not_final_while_a_known_folder_is_not_mounted(folder, directory, tmp_path):
     absent = shutil.copytree(folder.root, tmp_path / "volume")
     for root in (folder.root, absent):
-        known_folders.note(directory, str(root))
+        known_disk_tiers.note(directory, str(root))
     absent.rename(tmp_path / "elsewhere")
     absent.mkdir()
     result = kvledger("clear", "team@ns", "--yes")
@@ -201,10 +201,10 @@ def test_clear_is_not_final_while_a_known_folder_is_not_mounted(folder, director
 
 
 def test_notes_that_others_can_write_do_not_count(folder, directory):
-    known_folders.note(directory, str(folder.root))
-    assert known_folders.noted(directory) == [str(folder.root)]
+    known_disk_tiers.note(directory, str(folder.root))
+    assert known_disk_tiers.noted(directory) == [str(folder.root)]
     directory.chmod(0o777)
-    assert known_folders.noted(directory) == []
+    assert known_disk_tiers.noted(directory) == []
 
 
 def test_clear_reaches_the_folder_and_fails_if_the_master_does_not_answer(folder):

@@ -10,7 +10,7 @@ from vllm.v1.request import Request
 from harness.faults import Fault, Gate
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.lookup.hits import STOP, Hits
-from tests.integration.test_folder import hanging
+from tests.integration.test_disk_tier import hanging
 from tests.support.fleets import random_prompt
 from tests.support.late_sibling import TWO_KVLEDGERS
 from tests.support.limits import HANG_S

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvledger.local_store import known_folders, restart
+from kvledger.local_store import known_disk_tiers, restart
 from kvledger.local_store.attachment import ensure_local_store, find_local_store
 from kvledger.local_store.daemon_socket import host_socket
 from kvledger.local_store.process import LONGEST_LOG
@@ -67,13 +67,13 @@ def test_a_store_lives_beside_files_that_have_its_names(settings, tmp_path, put)
     for seed in (NEWER, OLDER):
         InFile(settings, tmp_path / "records").keep(seed)
     assert InFile(settings, tmp_path / "records").oldest(NEWER) == OLDER
-    known_folders.note(folder, "/disk")
-    assert known_folders.noted(folder) == ["/disk"]
+    known_disk_tiers.note(folder, "/disk")
+    assert known_disk_tiers.noted(folder) == ["/disk"]
     store.stop()
 
     assert [state_of(path) for path in (*mine, target)] == before
     assert restart.recall(folder) is None
-    added = {path.name for path in set(folder.iterdir()) - {*mine, known_folders.note_of(folder, "/disk")}}
+    added = {path.name for path in set(folder.iterdir()) - {*mine, known_disk_tiers.note_of(folder, "/disk")}}
     assert added == {"kvledger-2-daemon.log", "kvledger-1-daemon.log.1", "kvledger-1-record-seed"}
 
 
@@ -88,7 +88,7 @@ def test_the_seed_is_found_after_the_users_file_has_gone(settings, tmp_path):
 
 def test_a_users_list_of_folders_is_no_note(tmp_path):
     (tmp_path / "folder-list").write_text("/home")
-    assert known_folders.noted(tmp_path) == []
+    assert known_disk_tiers.noted(tmp_path) == []
 
 
 def test_only_a_socket_gives_way_to_the_hosts_socket(tmp_path):

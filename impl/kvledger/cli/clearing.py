@@ -15,7 +15,7 @@ from kvledger.cli import masters, stored, stored_files
 from kvledger.cli.common import console, error_console
 from kvledger.errors import StoreError
 from kvledger.keys import tag_in, tenant_tag
-from kvledger.local_store import known_folders
+from kvledger.local_store import known_disk_tiers
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
@@ -188,7 +188,7 @@ def _doubts(given: Settings, files: stored_files.Files, *, again: str) -> Iterat
         )
         return
     for root in files.missing:
-        note = known_folders.note_of(known_folders.notes_directory(given), str(root))
+        note = known_disk_tiers.note_of(known_disk_tiers.notes_directory(given), str(root))
         yield (
             f"an engine has used the disk tier in {root}, which is not here now. Run this where the directory is mounted: "
             f"{again} {shlex.quote(str(root))}. If you have deleted the directory, also delete its note {note}"

@@ -8,7 +8,7 @@ from pathlib import Path
 from kvledger.cli.stored import key_prefixes
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, DEFAULT_TENANT, FORMATS, tenant_tag
-from kvledger.local_store import known_folders, migration, restart
+from kvledger.local_store import known_disk_tiers, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.native import MooncakeClient
@@ -77,7 +77,7 @@ def local_store_folders(settings: Settings) -> list[Path]:
 
     A running store also knows the folders of engines whose notes this process cannot see, as in another container.
     """
-    names = known_folders.noted(known_folders.notes_directory(settings))
+    names = known_disk_tiers.noted(known_disk_tiers.notes_directory(settings))
     if (info := show_local_store(settings)) is not None:
         names += [info.disk, *info.folders]
     elif (crashed := restart.recall(store_directory(settings))) is not None:

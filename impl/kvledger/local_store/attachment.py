@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Literal
 
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import known_folders, restart
+from kvledger.local_store import known_disk_tiers, restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
     Request,
@@ -221,7 +221,7 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bo
     store = LocalStore(*found, directory)
     if role != "check":
         for folder in filter(None, {request.disk_dir, store.info.disk}):
-            known_folders.note(known_folders.notes_directory(settings), folder)
+            known_disk_tiers.note(known_disk_tiers.notes_directory(settings), folder)
         _grow(store, settings)
     _say_state(store, settings, role)
     return store

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from kvledger.keys import log_seed_key
 from kvledger.local_store.daemon_socket import make_private
-from kvledger.local_store.known_folders import notes_directory
+from kvledger.local_store.known_disk_tiers import notes_directory
 from kvledger.local_store.own_files import own_file, write_whole
 from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.codes import Code

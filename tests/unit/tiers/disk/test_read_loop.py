@@ -1,4 +1,4 @@
-"""The compiled loop of reads, against `DiskTier.read_into`. test_folder.py has the unusual files."""
+"""The compiled loop of reads, against `DiskTier.read_into`. test_disk_tier.py has the unusual files."""
 
 import ctypes
 import mmap
