@@ -1,4 +1,4 @@
-"""The order of eviction, for the memory, the folder and `kvledger plan`.
+"""The order of eviction, for the memory, the disk tier and `kvledger plan`.
 
 An object's *age* is the number of bytes that its tier has taken since the object's last use. So nothing ages while the engines
 are idle. The oldest object goes first, and a superseded state ages faster than other objects.

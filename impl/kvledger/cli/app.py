@@ -225,7 +225,7 @@ def keys(
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
         settings = settings_of(kv_transfer_config)
-        files = stored_files.find(stack, settings, _named_folders(disk_dir, ssd_tier_dir), master_http=master_http)
+        files = stored_files.find(stack, settings, _named_directories(disk_dir, ssd_tier_dir), master_http=master_http)
         memory = None
         if not masters.only_files(settings, master_http, files):
             with masters.noting_failure(files, failures):
@@ -262,7 +262,7 @@ def keys(
         raise typer.Exit(1)
 
 
-def _named_folders(disk_dir: list[str] | None, ssd_tier_dir: list[str] | None) -> dict[str, list[str]]:
+def _named_directories(disk_dir: list[str] | None, ssd_tier_dir: list[str] | None) -> dict[str, list[str]]:
     return {"--disk-dir": disk_dir or [], "--ssd-tier-dir": ssd_tier_dir or []}
 
 
@@ -346,7 +346,7 @@ def clear(
         timeout_s=timeout_s,
         master_http=master_http,
         old_master_http=old_master_http,
-        folders=_named_folders(disk_dir, ssd_tier_dir),
+        directories=_named_directories(disk_dir, ssd_tier_dir),
     )
     with told():
         clearing.clear(namespace, settings_of(kv_transfer_config), choices)

@@ -1,4 +1,4 @@
-"""`kvledger clear`: removes one namespace from memory and folders, and names each place from which it may come back.
+"""`kvledger clear`: removes one namespace from memory and disk tiers, and names each place from which it may come back.
 
 The exit code is 1 if objects are known to stay. A place that the command cannot check gets a line that begins with "not final".
 """
@@ -34,8 +34,8 @@ class Choices:
     timeout_s: float
     master_http: str | None
     old_master_http: str | None
-    folders: dict[str, list[str]]
-    """The folders that each flag names."""
+    directories: dict[str, list[str]]
+    """The directories that each flag names."""
 
 
 def clear(namespace: str, given: Settings, choices: Choices) -> None:
@@ -47,7 +47,7 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
     removed = 0
     with contextlib.ExitStack() as stack:
         master_http = None if choices.force else choices.master_http
-        files = stored_files.find(stack, given, choices.folders, master_http=master_http)
+        files = stored_files.find(stack, given, choices.directories, master_http=master_http)
         stack.callback(_say_doubts, namespace, given, files)
         stores, listings = _reach(stack, given, choices, files, failures)
         _mind_other_tenants(stack, namespace, given, stores)
@@ -137,7 +137,7 @@ def _reach(
 def _listed(
     namespace: str, tag: str, listings: list[masters.Listing], files: stored_files.Files, failures: list[StoreError]
 ) -> set[str]:
-    """The namespace's keys in all stores and folders."""
+    """The namespace's keys in all stores and disk tiers."""
     files.scan()
     spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)), tag)
     if namespace not in spaces:

@@ -25,12 +25,12 @@ class State:
     limit_bytes: int = 0
     used_bytes: int = 0
     problem: str = ""
-    """What is wrong with the folder, and the remedy. Empty if nothing is wrong."""
+    """What is wrong with the disk tier, and the remedy. Empty if nothing is wrong."""
     is_read_only: bool = False
 
 
 def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
-    """`size` is the `disk_size` of a folder that no engine has made yet."""
+    """`size` is the `disk_size` of a disk tier that no engine has made yet."""
     try:
         return call_within("disk check", lambda: _look(root, size), timeout_s)
     except LateError:
@@ -39,7 +39,7 @@ def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
 
 
 def speed(root: Path) -> str:
-    """The round trip of the folder's file system, and the speed of one file."""
+    """The round trip of the disk tier's file system, and the speed of one file."""
     try:
         return call_within("disk check", lambda: _try_file(_nearest(root), MEASURED_BYTES), TIMEOUT_S)
     except OSError as error:  # a TimeoutError is one, too
@@ -61,7 +61,7 @@ def _look(root: Path, size: int) -> State:
         size = size or space.default_limit()
         if DiskTier(root).is_read_only():
             return State(str(root), size, used, is_read_only=True)
-        if space.room + max(0, used - OWN_BYTES) < 0:  # the folder's old files make room for new files
+        if space.room + max(0, used - OWN_BYTES) < 0:  # the disk tier's old files make room for new files
             problem = "its file system is full; free some space there, or name another disk_dir"
         elif space.free_inodes <= SUBFOLDERS:
             problem = "its file system has too few free inodes; name another disk_dir"

@@ -27,7 +27,7 @@ from typing import Any, ParamSpec
 
 from kvledger import __version__
 from kvledger.cli import disk_check, master_flags, stored
-from kvledger.cli.stored_files import shared_folder
+from kvledger.cli.stored_files import inherited_disk_dir
 from kvledger.errors import KvledgerError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, ENCRYPTED, KeySpace
@@ -549,7 +549,7 @@ def old_store(settings: Settings) -> Findings:
 def disk(settings: Settings) -> Findings:
     """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
     inherits = settings.uses_local_store and settings.inherit_disk_dir
-    name = settings.disk_dir or (shared_folder(settings) if inherits else None)
+    name = settings.disk_dir or (inherited_disk_dir(settings) if inherits else None)
     if name is None:
         return
     root = folder_path(name)

@@ -120,13 +120,13 @@ def client(
 
 
 def only_files(settings: Settings, master_http: str | None, files: Files) -> bool:
-    """Whether the command has a folder, and no store to ask."""
+    """Whether the command has a disk tier, and no store to ask."""
     return bool(files.tiers) and not master_http and settings.uses_local_store and not show_local_store(settings)
 
 
 @contextlib.contextmanager
 def noting_failure(files: Files, failures: list[StoreError]) -> Iterator[None]:
-    """A master that does not answer must not keep a command from the folder. `end_if_failed` tells the failure later."""
+    """A master that does not answer must not keep a command from the disk tier. `end_if_failed` tells the failure later."""
     try:
         yield
     except StoreError as error:

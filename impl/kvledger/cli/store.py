@@ -100,7 +100,7 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
                 remarks.append(
                     "the memory grows when an engine starts with global_segment_size = 'auto'; set it there, too"
                 )
-            _say_up(_with_folder_checked(info, settings), ending, *remarks)
+            _say_up(_with_disk_checked(info, settings), ending, *remarks)
             while signal.sigpending().isdisjoint(ENDS):  # `sigtimedwait` invents a signal when a paused process goes on
                 time.sleep(LOOK_S)
                 renew_status()
@@ -111,13 +111,13 @@ def _hold(settings: Settings, status_file: Path | None) -> None:
         attachment.release()
 
 
-def _with_folder_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
-    """The local store only remembers its folder, so the command sets the folder's limit, and looks at the folder."""
+def _with_disk_checked(info: DaemonInfo, settings: Settings) -> DaemonInfo:
+    """The local store only remembers its disk tier, so the command sets the disk tier's limit, and looks at the disk tier."""
     if not info.disk or info.ssd_tier:
         return info
-    if settings.disk_size and (folder := disk_tier(Storage(settings=settings, disk_dir=settings.disk_dir))):
+    if settings.disk_size and (tier := disk_tier(Storage(settings=settings, disk_dir=settings.disk_dir))):
         with contextlib.suppress(OSError):  # the check names the problem
-            call_within("disk check", lambda: (folder.root / TOP).is_dir() and folder.open(), disk_check.TIMEOUT_S)
+            call_within("disk check", lambda: (tier.root / TOP).is_dir() and tier.open(), disk_check.TIMEOUT_S)
     return dataclasses.replace(info, disk_problem=disk_check.examine(Path(info.disk)).problem)
 
 
@@ -186,23 +186,23 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
             raise typer.Exit(1)
         # The figures of somebody else's master are those of all hosts.
         metrics = read_metrics(f"127.0.0.1:{found.metrics_port}") if settings.uses_local_store else None
-        folders = _folders(found, settings)
+        tiers = _disk_tiers(found, settings)
     used, on_disk = (
         None if metrics is None else int(metrics.get(name, 0))
         for name in ("allocated_bytes", "allocated_file_size_bytes")
     )
-    disks = [_describe(folder) for folder in folders]
-    if found.ssd_tier or not folders:
+    disks = [_describe(tier) for tier in tiers]
+    if found.ssd_tier or not tiers:
         disks.insert(
             0, found.describe_disk() + (f", {readable(on_disk)} used" if on_disk and not found.disk_problem else "")
         )
     else:
-        on_disk = sum(folder.used_bytes for folder in folders)
+        on_disk = sum(tier.used_bytes for tier in tiers)
         found = dataclasses.replace(
             found,
-            disk=folders[0].path,
-            disk_bytes=sum(folder.limit_bytes for folder in folders),
-            disk_problem=next((folder.problem for folder in folders if folder.problem), ""),
+            disk=tiers[0].path,
+            disk_bytes=sum(tier.limit_bytes for tier in tiers),
+            disk_problem=next((tier.problem for tier in tiers if tier.problem), ""),
         )
     if as_json:
         values = {
@@ -215,7 +215,7 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
             "disk_bytes": found.disk_bytes or None,
             "disk_used_bytes": on_disk,
             "disk_problem": found.disk_problem or None,
-            "folders": [dataclasses.asdict(folder) for folder in folders],
+            "folders": [dataclasses.asdict(tier) for tier in tiers],
             "ssd_tier": found.ssd_tier,
             "owners": found.owners,
             "processes": found.users if settings.uses_local_store else None,
@@ -239,13 +239,13 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
         console.print(f"{name:8} {value}")
 
 
-def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
-    """The folders of the local store's engines. The folder that the store passes on comes first."""
+def _disk_tiers(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
+    """The disk tiers of the local store's engines. The disk tier that the store passes on comes first."""
     if not settings.uses_local_store:
         return []
     in_use = {info.disk, *info.folders}
     states: list[disk_check.State] = []
-    for root in stored_files.distinct(stored_files.local_store_folders(settings)):
+    for root in stored_files.distinct(stored_files.local_store_disk_dirs(settings)):
         is_the_stores = bool(info.disk) and os.path.realpath(root) == os.path.realpath(info.disk)
         if is_the_stores and not info.ssd_tier:
             states.insert(0, disk_check.examine(root, info.disk_bytes))
@@ -254,11 +254,11 @@ def _folders(info: DaemonInfo, settings: Settings) -> list[disk_check.State]:
     return states
 
 
-def _describe(folder: disk_check.State) -> str:
-    size = f"{readable(folder.limit_bytes)} " if folder.limit_bytes else ""
-    state = f": {folder.problem}" if folder.problem else f", {readable(folder.used_bytes)} used"
-    kind = " (read-only)" if folder.is_read_only else ""
-    return f"{size}in {folder.path}{kind}{state}"
+def _describe(tier: disk_check.State) -> str:
+    size = f"{readable(tier.limit_bytes)} " if tier.limit_bytes else ""
+    state = f": {tier.problem}" if tier.problem else f", {readable(tier.used_bytes)} used"
+    kind = " (read-only)" if tier.is_read_only else ""
+    return f"{size}in {tier.path}{kind}{state}"
 
 
 @store.command()

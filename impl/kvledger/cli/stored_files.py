@@ -1,4 +1,4 @@
-"""Finds the folders and other tiers, lists their objects for `kvledger keys`, and removes objects. No store has to run."""
+"""Finds the disk tiers and other tiers, lists their objects for `kvledger keys`, and removes objects. No store has to run."""
 
 import contextlib
 import os
@@ -29,15 +29,15 @@ _MOST_PARTS = 1 << 16
 def find(
     stack: contextlib.ExitStack, settings: Settings, flags: Mapping[str, Sequence[str]], *, master_http: str | None
 ) -> "Files":
-    """The folders that flags and settings name, and those of the local store unless the command is for another store.
+    """The disk tiers that flags and settings name, and those of the local store unless the command is for another store.
 
     The other tiers stay open until `stack` ends. Raises ConfigError if a flag names no folder.
     """
     roots = [_named_by(flag, text) for flag, texts in flags.items() for text in texts]
     roots += [folder_path(text) for text in (settings.disk_dir, settings.ssd_tier_dir) if text]
-    known = local_store_folders(settings) if settings.uses_local_store and master_http is None else []
+    known = local_store_disk_dirs(settings) if settings.uses_local_store and master_http is None else []
     missing = [root for root in known if not has_files(root)]
-    # `roots` have the folder already, and the commands ask the old store's master themselves.
+    # `roots` have the disk tier already, and the commands ask the old store's master themselves.
     others = tiers_of(Storage(settings=settings), _join)
     for tier in others:
         stack.callback(tier.close, CLOSE_WAIT_S)
@@ -67,15 +67,15 @@ def has_files(root: Path) -> bool:
 
 
 def distinct(roots: Sequence[Path]) -> list[Path]:
-    """Two names of one folder would wait for each other's lock. The order is the same in each process, as locks need it."""
+    """Two names of one disk tier would wait for each other's lock. The order is the same in each process, as locks need it."""
     by_target = {os.path.realpath(root): root for root in reversed(roots)}
     return [by_target[target] for target in sorted(by_target)]
 
 
-def local_store_folders(settings: Settings) -> list[Path]:
-    """Each folder that an engine of the local store has used, also under an earlier store.
+def local_store_disk_dirs(settings: Settings) -> list[Path]:
+    """Each disk tier that an engine of the local store has used, also under an earlier store.
 
-    A running store also knows the folders of engines whose notes this process cannot see, as in another container.
+    A running store also knows the disk tiers of engines whose notes this process cannot see, as in another container.
     """
     names = known_disk_tiers.noted(known_disk_tiers.notes_directory(settings))
     if (info := show_local_store(settings)) is not None:
@@ -85,8 +85,8 @@ def local_store_folders(settings: Settings) -> list[Path]:
     return [Path(name) for name in sorted(set(names)) if name]
 
 
-def shared_folder(settings: Settings) -> str | None:
-    """The folder that engines without a `disk_dir` inherit, also from a store that has crashed."""
+def inherited_disk_dir(settings: Settings) -> str | None:
+    """The disk tier that engines without a `disk_dir` inherit, also from a store that has crashed."""
     if (info := show_local_store(settings)) is not None:
         return info.disk if info.disk and not info.ssd_tier else None
     crashed = restart.recall(store_directory(settings))
@@ -94,7 +94,7 @@ def shared_folder(settings: Settings) -> str | None:
 
 
 class Files:
-    """The objects in these folders, with those that still wait for their migration. Each method may raise ConfigError."""
+    """The objects in these disk tiers, with those that still wait for their migration. Each method may raise ConfigError."""
 
     def __init__(
         self,
@@ -105,23 +105,23 @@ class Files:
     ) -> None:
         self._tenant_id = tenant_id
         self._tags = tenant_tag(tenant_id), ""
-        self.folders = [as_seen_by(tenant_id, DiskTier(root)) for root in roots]
-        self.tiers = [*self.folders, *others]
-        for folder in self.folders:  # `open` would make the folder
-            folder.is_writable = not folder.is_read_only()
+        self.disk_tiers = [as_seen_by(tenant_id, DiskTier(root)) for root in roots]
+        self.tiers = [*self.disk_tiers, *others]
+        for disk in self.disk_tiers:  # `open` would make the folder
+            disk.is_writable = not disk.is_read_only()
         self.writable = [tier for tier in self.tiers if tier.is_writable]
         self.unlocked: list[Tier] = []
         """The tiers that could not keep copies out during `clearing`."""
         self.missing = missing
-        """Folders that engines have used, and that this process does not find."""
+        """Disk tiers that engines have used, and that this process does not find."""
         self.sizes: dict[str, int] = {}
         """The bytes of each object, after `scan`."""
         self._old: dict[str, tuple[Bucket, StoredObject]] = {}
 
     def scan(self) -> None:
-        for folder in self.folders:
-            with _told(folder):
-                for bucket, stored in migration.old_objects(folder.root, self._tenant_id):
+        for disk in self.disk_tiers:
+            with _told(disk):
+                for bucket, stored in migration.old_objects(disk.root, self._tenant_id):
                     self._old[stored.key] = bucket, stored
                     self.sizes[stored.key] = stored.size
         for tier in self.tiers:
@@ -150,7 +150,7 @@ class Files:
 
     @contextlib.contextmanager
     def clearing(self) -> Iterator[None]:
-        """No engine copies objects between memory and these folders meanwhile."""
+        """No engine copies objects between memory and these disk tiers meanwhile."""
         with contextlib.ExitStack() as locks:
             for tier in self.writable:
                 with _told(tier):
@@ -184,9 +184,9 @@ class Files:
 
     def has_running_tier(self) -> bool:
         """Whether a memory owner serves Mooncake's SSD tier from one of these directories. `remove` leaves its files."""
-        for folder in self.folders:
-            with _told(folder):
-                if any(map(ssd_folder.is_served, ssd_folder.folders_in(folder.root))):
+        for disk in self.disk_tiers:
+            with _told(disk):
+                if any(map(ssd_folder.is_served, ssd_folder.folders_in(disk.root))):
                     return True
         return False
 

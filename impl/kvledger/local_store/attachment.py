@@ -194,7 +194,7 @@ class LocalStore:
 def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bool = True) -> LocalStore:
     """An attachment to this user's local store on this host, which is started if it does not run.
 
-    The store learns the folder and gets the memory that `settings` ask for, whoever has started it. Unless the attachment
+    The store learns the disk tier and gets the memory that `settings` ask for, whoever has started it. Unless the attachment
     `lingers`, the store does not stay for its sake once it has ended.
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
@@ -202,7 +202,7 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bo
     request = Request(
         ask="lease",
         linger_s=settings.embedded_linger_s if lingers else 0.0,
-        disk_dir=None if role == "check" else _own_folder(settings),
+        disk_dir=None if role == "check" else _own_disk_dir(settings),
         disk_size=settings.disk_size,
         shares_folder=role == "service",
     )
@@ -227,7 +227,7 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bo
     return store
 
 
-def _own_folder(settings: Settings) -> str | None:
+def _own_disk_dir(settings: Settings) -> str | None:
     """The whole path, because the daemon has another working folder. `resolve` would wait for a disk that hangs."""
     return None if settings.disk_dir is None else str(folder_path(settings.disk_dir))
 
@@ -413,7 +413,7 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
         yield f"Mooncake's SSD tier in {root} is not used: the local store already runs with {info.disk or 'no disk'}; {anew}"
     elif root is not None and info.disk_bytes and settings.disk_size not in (None, info.disk_bytes):
         yield f"disk_size has no effect: the local store already runs with {readable(info.disk_bytes)}; {anew}"
-    if role == "service" and settings.disk_dir is not None and info.disk != _own_folder(settings):
+    if role == "service" and settings.disk_dir is not None and info.disk != _own_disk_dir(settings):
         has = info.disk or "no disk"
         yield f"engines do not get disk_dir = {settings.disk_dir}: the local store already runs with {has}; {anew}"
     if settings.ssd_tier_dir is not None:
@@ -425,8 +425,8 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
 
 
 def _with_engines_disk(info: DaemonInfo, settings: Settings) -> DaemonInfo:
-    """An engine's log must not name a folder that only other engines use."""
-    disk = _own_folder(settings) or (info.disk if settings.inherit_disk_dir else "")
+    """An engine's log must not name a disk tier that only other engines use."""
+    disk = _own_disk_dir(settings) or (info.disk if settings.inherit_disk_dir else "")
     return dataclasses.replace(info, disk=disk, disk_bytes=settings.disk_size or 0, folders=())
 
 

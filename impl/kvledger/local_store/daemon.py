@@ -90,7 +90,7 @@ def _serve(listener: socket.socket, directory: Path, log: str, settings: Setting
             store.give_memory(settings.segment_bytes)
         logger.info("local store is up: %s, %s", store.address, store.info().describe())
         if settings.disk_dir is not None:
-            store.take_folder(settings.disk_dir, settings.disk_size, is_shared=True)
+            store.take_disk_tier(settings.disk_dir, settings.disk_size, is_shared=True)
         reason = SocketServer(listener=listener, store=store, log=log).run(lambda: bound_log(log))
         logger.info("local store ends: %s", reason)
         if not store.master_has_ended():

@@ -120,8 +120,8 @@ class Request:
     to `segment_bytes`; a smaller store begins empty, which `may_empty` has to allow. An attachment that `only_renews` has
     no effect on a store that no engine has used yet, so a start that fails leaves no store behind.
 
-    An attachment names its `disk_dir`, so that commands find that folder. Only `kvledger store` sets `shares_folder`, which
-    passes the folder on to engines that have none, in place of the folder that the store was started with.
+    An attachment names its `disk_dir`, so that commands find that disk tier. Only `kvledger store` sets `shares_folder`, which
+    passes the disk tier on to engines that have none, in place of the one that the store was started with.
     """
 
     ask: Literal["lease", "show", "stop", "resize"]
@@ -157,11 +157,11 @@ class DaemonInfo:
     endpoints: Sequence[str] = ()
     """How the master names the memory owners of this process."""
     disk: str = ""
-    """The directory of the `ssd_tier`, or else the folder that engines without a `disk_dir` use. Empty if there is neither."""
+    """The directory of the `ssd_tier`, or else the disk tier that engines without a `disk_dir` use. Empty if there is neither."""
     folders: Sequence[str] = ()
-    """The folders that attachments have named."""
+    """The disk tiers that attachments have named."""
     disk_bytes: int = 0
-    """The limit that the store was given; 0 if the folder or Mooncake chooses it."""
+    """The limit that the store was given; 0 if the disk tier or Mooncake chooses it."""
     ssd_tier: bool = False
     """Whether the disk is Mooncake's SSD tier, which the store's own process reads and writes."""
     disk_problem: str = ""

@@ -48,7 +48,7 @@ def named_tier_dir(settings: Settings) -> str | None:
 def disk_root(settings: Settings, environ: Mapping[str, str]) -> Path | None:
     """The folder of the SSD tier that these settings ask for. Mooncake's variable wins."""
     if settings.uses_local_store and settings.disk_dir is not None:
-        return None  # the engines read and write that folder themselves
+        return None  # the engines read and write the disk tier themselves
     named = named_tier_dir(settings)
     if named is not None and not environ.get(VARIABLE):
         return Path(named).expanduser().resolve()

@@ -1,6 +1,6 @@
-"""Notes which folders the engines of a local store have used, so that `kvledger clear` finds all of them.
+"""Notes which disk tiers the engines of a local store have used, so that `kvledger clear` finds all of them.
 
-A folder's files outlive the store and a reboot, so its note must do that, too. Each note is one file that holds one path.
+A disk tier's files outlive the store and a reboot, so its note must do that, too. Each note is one file that holds one path.
 """
 
 import contextlib
@@ -25,32 +25,32 @@ def notes_directory(settings: Settings) -> Path:
     return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
 
 
-def note_of(directory: Path, folder: str) -> Path:
-    return directory / f"folder-{hashlib.sha256(os.fsencode(folder)).hexdigest()[:_DIGITS]}"
+def note_of(directory: Path, disk_dir: str) -> Path:
+    return directory / f"folder-{hashlib.sha256(os.fsencode(disk_dir)).hexdigest()[:_DIGITS]}"
 
 
-def note(directory: Path, folder: str) -> None:
-    """Does not touch the folder itself, whose disk may hang. A failure costs a warning."""
+def note(directory: Path, disk_dir: str) -> None:
+    """Does not touch the disk tier itself, whose disk may hang. A failure costs a warning."""
     try:
         make_private(directory)
-        if not os.path.lexists(note_of(directory, folder)):
-            write_whole(note_of(directory, folder), os.fsencode(folder), lasting=True)
+        if not os.path.lexists(note_of(directory, disk_dir)):
+            write_whole(note_of(directory, disk_dir), os.fsencode(disk_dir), lasting=True)
     except OSError as error:
         logger.warning(
             "kvledger: the disk tier in %s cannot be noted in %s (%s), so `kvledger clear` may need --disk-dir for it; "
             "set embedded_dir to a directory that this user can write",
-            folder,
+            disk_dir,
             directory,
             error,
         )
 
 
 def noted(directory: Path) -> list[str]:
-    """Notes that another user could have written do not count, because `clear` deletes files in these folders."""
+    """Notes that another user could have written do not count, because `clear` deletes files in these disk tiers."""
     if why_not_private(directory):
         return []
-    folders = []
+    disk_dirs = []
     for path in directory.glob("folder-" + "[0-9a-f]" * _DIGITS):
         with contextlib.suppress(FileNotFoundError):
-            folders.append(os.fsdecode(path.read_bytes()))
-    return sorted(filter(os.path.isabs, folders))
+            disk_dirs.append(os.fsdecode(path.read_bytes()))
+    return sorted(filter(os.path.isabs, disk_dirs))

@@ -1,6 +1,6 @@
-"""Converts the files of Mooncake's SSD tier, which the local store of 0.3.0 left in `disk_dir`, into files of the folder.
+"""Converts the files of Mooncake's SSD tier, which the local store of 0.3.0 left in `disk_dir`, into a disk tier.
 
-The old files lie in `kvledger-0`, `kvledger-1` and so on. A bucket is deleted only after its objects are safe in the folder.
+The old files lie in `kvledger-0`, `kvledger-1` and so on. A bucket is deleted only after its objects are safe in the disk tier.
 So the migration needs no record of its progress: it may be killed at any point, and the next start goes on with what is left.
 A folder that the SSD tier has marked as its own is never converted.
 """
@@ -103,7 +103,7 @@ class _Migration:
         self._counts: Counter[str] = Counter({"objects converted": 0})
 
     def convert_all(self, buckets: list[Bucket]) -> None:
-        """The buckets come oldest first, so a folder that is too small keeps the youngest objects."""
+        """The buckets come oldest first, so a disk tier that is too small keeps the youngest objects."""
         root = self._folder.root
         logger.info("the migration of %d buckets of Mooncake's SSD tier in %s begins", len(buckets), root)
         logged_at = real_time()
@@ -155,7 +155,7 @@ class _Migration:
         if not all(_is_block(stored) or _is_self_test(stored) for stored in objects):
             self._counts["buckets that stay because they have objects of other programs or tenants"] += 1
         elif not bucket.delete():
-            # A `clear` has deleted the bucket meanwhile. It takes no lock if it begins before the folder exists.
+            # A `clear` has deleted the bucket meanwhile. It takes no lock if it begins before the disk tier exists.
             for key in written:
                 self._folder.remove(key)
 

@@ -28,7 +28,7 @@ class StoreSettings:
     segment_bytes: int
     owners: int | None
     disk_dir: str | None
-    """The folder that engines without a `disk_dir` inherit, from the store's starter or from `kvledger store`."""
+    """The disk tier that engines without a `disk_dir` inherit, from the store's starter or from `kvledger store`."""
     disk_size: int | None
     ssd_tier_dir: str | None
     """The folder of Mooncake's SSD tier, if `enable_offload` has asked for that tier."""

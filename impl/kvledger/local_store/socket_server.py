@@ -184,7 +184,9 @@ class SocketServer:
             self._was_used |= guest.linger_s > 0
             self._watch(guest)
             if request.disk_dir is not None:
-                self._store.take_folder(os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder)
+                self._store.take_disk_tier(
+                    os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder
+                )
             logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"

@@ -55,7 +55,7 @@ class Store:
         self.owners = Owners(storage.client(), shared=self.shares_memory)
         self.memory = MemoryServer()
         self.inherited = ""
-        self._folders: set[str] = set()
+        self._disk_dirs: set[str] = set()
         self._disk_dir, self._disk_size = settings.disk_dir, settings.disk_size
         """The disk tier that the local store passes on to engines that have none."""
 
@@ -142,13 +142,13 @@ class Store:
         )
         restart.remember(self._directory, settings)
 
-    def take_folder(self, name: str, size: int | None, *, is_shared: bool) -> None:
-        """An engine uses this folder. Engines without a `disk_dir` get the folder only if it `is_shared`."""
-        if name not in self._folders:
-            self._folders.add(name)
-            folder = DiskTier(Path(name), default_size=size)
+    def take_disk_tier(self, name: str, size: int | None, *, is_shared: bool) -> None:
+        """An engine uses this disk tier. Engines without a `disk_dir` get it only if it `is_shared`."""
+        if name not in self._disk_dirs:
+            self._disk_dirs.add(name)
+            tier = DiskTier(Path(name), default_size=size)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
-            threading.Thread(target=migrate, args=(folder,), name="migration", daemon=True).start()
+            threading.Thread(target=migrate, args=(tier,), name="migration", daemon=True).start()
         if is_shared and self.disk is None:
             self._disk_dir, self._disk_size = name, size
             self.remember_settings(self.owners.segment_bytes)
@@ -178,7 +178,7 @@ class Store:
             shares_memory=self.shares_memory,
             endpoints=self.owners.endpoints(),
             inherited=self.inherited,
-            folders=sorted(self._folders),
+            folders=sorted(self._disk_dirs),
             resident_bytes=psutil.Process().memory_info().rss,
         )
         if (tier := self.disk) is not None:

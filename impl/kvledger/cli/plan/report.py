@@ -47,7 +47,7 @@ class Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Today:
-    """The larger tier decides, because the folder also has what is in memory. The figures are for `write_policy`."""
+    """The larger tier decides, because the disk tier also has what is in memory. The figures are for `write_policy`."""
 
     tier: str
     bytes: int

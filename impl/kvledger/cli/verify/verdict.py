@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from kvledger.cli.verify.hashes import Held, WrongBlocks, count_blocks, is_blank, wrong_blocks
 
 MEMORY, DISK = "memory", "disk"
-"""The tiers: the store's memory, and the folder."""
+"""The tiers: the store's memory, and the disk tier."""
 STORE_HITS = 2
 """From each tier. One odd answer may be rare rounding, but two are not."""
 LEAST_TOLERANCE = 0.01

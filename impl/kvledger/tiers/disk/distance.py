@@ -62,7 +62,7 @@ class Helpers:
         for _ in range(min(threads, MOST_IN_FLIGHT - 1)):
             self._wanted.put(work)
             if self._free_places.acquire(blocking=False):
-                threading.Thread(target=self._help, name="kvledger-folder-call", daemon=True).start()
+                threading.Thread(target=self._help, name="kvledger-disk-call", daemon=True).start()
 
     def _help(self) -> None:
         with contextlib.suppress(queue.Empty):
