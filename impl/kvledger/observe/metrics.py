@@ -266,7 +266,7 @@ STORE_JOINED = _metric(
 FAULTS = _metric(
     Type.COUNTER,
     "faults_total",
-    "Recoverable errors (faults), by the first words of their log line",
+    "Faults (errors that the engine survives), by the first words of their log line",
     "rank",
     "fault",
 )

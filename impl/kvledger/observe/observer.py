@@ -24,7 +24,7 @@ P = ParamSpec("P")
 
 
 def _contained(method: "Callable[Concatenate[Observer, P], None]") -> "Callable[Concatenate[Observer, P], None]":
-    """Make an exception in this method a recoverable error. It may cost metrics or events, but must not end the engine."""
+    """Make an exception in this method a fault. It may cost metrics or events, but must not end the engine."""
 
     @functools.wraps(method)
     def call(self: "Observer", /, *arguments: P.args, **named: P.kwargs) -> None:

@@ -1,6 +1,6 @@
 """The scheduler side's housekeeping: it keeps prefixes, ages objects, and writes receipts and the request log.
 
-No model output depends on any of this. So an exception in one of these tasks becomes a recoverable error, and the other
+No model output depends on any of this. So an exception in one of these tasks becomes a fault, and the other
 tasks go on.
 """
 

@@ -1,7 +1,7 @@
 """What the check has found, as text for people, as JSON for programs, and as an exit code.
 
 `Report.as_json` has the fields of `--json`. Each entry of its `prompts` is a `Result` of `verdict.py`, in which times
-are the seconds to the first token. `faults` counts the engine's recoverable errors.
+are the seconds to the first token. `faults` counts the errors that the engine has survived.
 """
 
 import contextlib
