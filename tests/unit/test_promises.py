@@ -170,7 +170,8 @@ def test_events_are_the_same() -> None:
 
 def test_the_suite_has_the_same_targets_properties_and_scenarios() -> None:
     """A program names scenarios in `known`."""
-    from kvledger_conformance.suite import properties, scenarios, targets
+    from kvledger_conformance import properties
+    from kvledger_conformance.suite import scenarios, targets
 
     assert set(PROMISED["conformance_targets"]) <= set(targets.BUILT_IN)
     assert set(PROMISED["conformance_properties"]) <= set(properties.PROPERTIES)
