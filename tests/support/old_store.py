@@ -3,6 +3,7 @@
 from typing import Any
 from unittest import mock
 
+from kvledger.settings.storage import Storage
 from kvledger.tiers.old_store import OldStore
 from tests.support.watched import DEFAULTS
 
@@ -11,7 +12,7 @@ class JoinedStore(OldStore):
     """Its master always answers. Close its wrapper, because a failure starts the watch."""
 
     def __init__(self, client: Any) -> None:
-        super().__init__(DEFAULTS, lambda _: client)
+        super().__init__(Storage(settings=DEFAULTS), lambda _: client)
         with mock.patch("kvledger.tiers.old_store.master_answers"):
             super().open()
 

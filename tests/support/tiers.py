@@ -119,7 +119,7 @@ class Tiers:
             timeout_s=0.0,
             master_http="simulated:1",
             old_master_http=None,
-            folders={"--disk-dir": [str(folder) for folder in more_folders]},
+            directories={"--disk-dir": [str(folder) for folder in more_folders]},
         )
         try:
             clearing.clear(KEYS.namespace, self.settings, choices)

@@ -13,6 +13,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.worker.memory.budget import Budget
 from kvledger.worker.transfer.threads.readers import READERS
 from kvledger.worker.transfer.threads.staged import StagedThreads
 from tests.support.ledgers import make_job
@@ -36,8 +37,9 @@ class FolderRank(TwoLayerRank):
         self.context = replace(self.context, tiers=[tier] if with_folder else [], slot_timeout_s=HANG_S)
         self.context.store.calls.meter.on = True
         self.cache.zero_()
+        budget = Budget(SETTINGS.staging_bytes, SETTINGS.max_batch_bytes)
         self.threads = StagedThreads(
-            SETTINGS, self.context, lambda _: PASSED, 2, saves=True, tier_bytes=0, is_loading=lambda: False
+            SETTINGS, budget, self.context, lambda _: PASSED, 2, saves=True, loads=True, is_loading=lambda: False
         )
         self.threads.start(1)
 
