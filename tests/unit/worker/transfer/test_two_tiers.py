@@ -13,6 +13,7 @@ from harness.ranks import BareRank
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Job, Kind, Prefetches, Result, StepPlan, Use
+from kvledger.settings.storage import Storage
 from kvledger.worker.transfer.keeper import copies, marks, writes
 from tests.support.clock import FakeClock
 from tests.support.dict_tier import DictTier
@@ -46,7 +47,8 @@ class TwoTierRank(BareRank):
         keys = KeySpace(namespace="n", heads=Heads(4, 1))
         parts = {"tiers": list(self.tiers.values()), "clock": self.clock}
         with enough_memory():
-            super().__init__(settings, keys, faulty(self.memory), {"layer": self.cache}, len(KV), **parts)
+            storage = Storage(settings=settings)
+            super().__init__(storage, keys, faulty(self.memory), {"layer": self.cache}, len(KV), **parts)
         self.settle()
 
     def place_hit(self) -> None:
