@@ -7,6 +7,7 @@ __all__ = [
     "ProtocolError",
     "SetupError",
     "StoreError",
+    "StuckCopyError",
     "UnsupportedError",
 ]
 
@@ -85,3 +86,7 @@ class NotATraceError(KvledgerError):
 
     def __reduce__(self) -> tuple[type["NotATraceError"], tuple[object, ...]]:
         return type(self), (self.path, self.what)
+
+
+class StuckCopyError(KvledgerError):
+    """Nothing raises this. docs/api.md promises the name, so a program may import it, and catch it."""

@@ -58,6 +58,7 @@ def test_show_describes_a_store_in_use_and_stop_ends_it(store: Command, tmp_path
             "disk_problem": None,
             "folders": [],
             "ssd_tier": False,
+            "scanning": False,
             "owners": 1,
             "processes": [os.getpid()],
             "log": str(tmp_path / "daemon.log"),

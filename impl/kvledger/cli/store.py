@@ -217,6 +217,7 @@ def show(kv_transfer_config: TransferConfig = DEFAULT, as_json: AsJson = False) 
             "disk_problem": found.disk_problem or None,
             "folders": [dataclasses.asdict(tier) for tier in tiers],
             "ssd_tier": found.ssd_tier,
+            "scanning": False,
             "owners": found.owners,
             "processes": found.users if settings.uses_local_store else None,
             "stays_s": found.stays_s if settings.uses_local_store else None,
