@@ -7,7 +7,6 @@ import re
 import reprlib
 import zlib
 from collections.abc import Callable, Iterator
-from decimal import Decimal
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -31,11 +30,9 @@ _REMEDIES = {
     "chunk_size": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
     "block_tokens": f"give a whole number of tokens from 1 to {MOST_TOKENS}",
 }
-"""For the fields whose numbers may be written in any usual way."""
 _TEXT_FIELDS = ("text_input", "text", "texts", "turns", "messages", "payload", "prompt", "body")
 _BLANK = b" \t\r\n\0"
 """After a power failure, a log may end with zeros."""
-_NUMBER = re.compile(r"-?[0-9]{1,80}(\.[0-9]{1,80})?([eE][-+]?[0-9]{1,2})?")
 _ANY_JSON = msgspec.json.Decoder(msgspec.Raw)
 _decoder_of = functools.cache(msgspec.json.Decoder)
 
@@ -100,9 +97,8 @@ class Text(NamedTuple):
     def _decode_leniently(self, form: type[Form]) -> Form:
         given = self.fields()
         fields = dict(given)
-        for name in _REMEDIES.keys() & given.keys():
-            value = given[name]
-            fields[name] = list(map(_id, value)) if isinstance(value, list) else _number(value)
+        if isinstance(given.get("hash_ids"), list):
+            fields["hash_ids"] = list(map(_id, given["hash_ids"]))
         try:
             return msgspec.convert(fields, form, strict=False)
         except msgspec.ValidationError as error:
@@ -129,18 +125,11 @@ class Text(NamedTuple):
         return TraceError(self.path, self.number, field, problem, remedy)
 
 
-def _number(value: Any) -> Any:
-    """5, 5.0 and "5" are read alike. Any other value stays as it is."""
-    if not isinstance(value, str | float) or not _NUMBER.fullmatch(str(value).strip()):
-        return value
-    number = Decimal(value)
-    return int(number) if number == int(number) else float(number)
-
-
 def _id(value: Any) -> Any:
-    value = _number(value)
-    is_name = isinstance(value, str | float) and value != ""
-    return xxhash.xxh3_64_intdigest(ascii(value).encode()) if is_name else value
+    """A block's name becomes a number."""
+    if not isinstance(value, str) or not value:
+        return value
+    return int(value) if re.fullmatch(r"-?[0-9]{1,80}", value) else xxhash.xxh3_64_intdigest(ascii(value).encode())
 
 
 def texts(path: Path, warn: Callable[[str], None], advance: Callable[[int], None]) -> Iterator[Text]:
