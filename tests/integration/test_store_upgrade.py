@@ -296,14 +296,14 @@ def test_a_request_between_the_two_halves_of_a_clear_brings_nothing_back(start, 
     writer = start(old, enable_lookup=False)
     writer.serve("a", PROMPT)
     engine = start(old=old, **CONSUMER)
-    clear_one_store = stored.clear
+    clear_one_store = stored.remove_until
 
     def clear_and_serve(*arguments, **options):
         removed = clear_one_store(*arguments, **options)
         loaded(engine)
         return removed
 
-    monkeypatch.setattr(stored, "clear", clear_and_serve)
+    monkeypatch.setattr(stored, "remove_until", clear_and_serve)
     result = clear(writer, old, store, "--force")
     assert (result.exit_code, len(engine.requests)) == (0, 2), result.output
     assert writer.stored_keys() + engine.stored_keys() == []

@@ -42,7 +42,7 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
     """With `force` this lists no keys, so it also works where the master's HTTP port is closed."""
     tag = tenant_tag(given.tenant_id)
     namespace = namespace.removesuffix(tag)
-    tags = masters.tags_in_memory(given)
+    prefixes = stored.key_prefixes(namespace, masters.tags_in_memory(given))
     failures: list[StoreError] = []
     removed = 0
     with contextlib.ExitStack() as stack:
@@ -62,10 +62,11 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
                 with masters.noting_failure(files, failures), masters.client(storage, transfers=False) as client:
                     listing = next((one for one in listings if one.storage is storage), None)
                     if listing is not None and is_blind:
-                        removed += _clear_unlisted(client, stored.key_prefixes(namespace, tags), listing, choices)
+                        removed += _clear_unlisted(client, prefixes, listing, choices)
                     else:
-                        space = stored.Namespace(namespace, list(wanted & listing.keys) if listing else [])
-                        removed += stored.clear(client, space, choices.timeout_s, force=choices.force, tags=tags)
+                        removed += _clear_listed(
+                            client, prefixes, len(wanted & listing.keys) if listing else 0, choices
+                        )
             # Counting removals would not do: meanwhile the master evicts objects, and engines save new objects.
             left = {key for one in listings for key in list_keys(one.port, host=one.host) if key in wanted}
         unseen = [text for listing in listings if (text := listing.unlisted())]
@@ -102,6 +103,12 @@ def _mind_other_tenants(stack: contextlib.ExitStack, namespace: str, given: Sett
             )
         if others := masters.other_tenants(given, tenants):
             stack.callback(error_console.print, f"not final: {others}", style="yellow")
+
+
+def _clear_listed(client: StoreClient, prefixes: Sequence[str], count: int, choices: Choices) -> int:
+    return stored.remove_until(
+        client, prefixes, lambda removed: removed >= count, choices.timeout_s, force=choices.force
+    )
 
 
 def _clear_unlisted(client: StoreClient, prefixes: Sequence[str], listing: masters.Listing, choices: Choices) -> int:

@@ -157,20 +157,6 @@ def remove(client: StoreClient, prefixes: Iterable[str], *, force: bool) -> int:
     return sum(counts)
 
 
-def clear(
-    client: StoreClient, space: Namespace, timeout_s: float, *, force: bool = False, tags: Sequence[str] = ("",)
-) -> int:
-    """Remove the namespace's objects, and return their number. Without `force`, an object that is being read stays.
-
-    Tries again until as many objects as `space.keys` are gone or the time is up, because a lookup leases an object for seconds.
-
-    Raises:
-        StoreError: the store refuses.
-    """
-    prefixes = key_prefixes(space.name, tags)
-    return remove_until(client, prefixes, lambda removed: removed >= len(space.keys), timeout_s, force=force)
-
-
 def remove_until(
     client: StoreClient,
     prefixes: Sequence[str],
@@ -179,7 +165,10 @@ def remove_until(
     *,
     force: bool = False,
 ) -> int:
-    """Repeat `remove` until the time is up. `is_done` gets the number of removed objects, and may end this earlier."""
+    """Repeat `remove` until the time is up. `is_done` gets the number of removed objects, and may end this earlier.
+
+    Without `force`, an object stays while it has a lease, which each lookup gives it for seconds.
+    """
     deadline, removed = running_time() + timeout_s, 0
     while True:
         removed += remove(client, prefixes, force=force)
