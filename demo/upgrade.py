@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from demo.prefill_decode import DOCUMENT, given
-from harness.cluster import running_cluster
+from harness.cluster import running_cluster, used_bytes
 from harness.command import say
 from harness.plan import BLOCK_SIZE
 from harness.serving import NAME, Served, free_port, ledger, running
-from kvledger.mooncake.master_http import list_keys, used_bytes
+from kvledger.mooncake.master_http import list_keys
 
 HIT_TOKENS = 4 * BLOCK_SIZE
 OLD_BYTES = 512 << 20

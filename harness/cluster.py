@@ -15,6 +15,7 @@ from harness.children import end_session, start_session
 from kvledger.local_store.master import master_command
 from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.host.addresses import master_answers
+from kvledger.mooncake.master_http import read_metrics
 
 START_TIMEOUT_S = 60.0
 UNTIL_INPUT_ENDS = 'exec 3<&0; { read -r _ <&3; kill -9 0; } >/dev/null & exec "$@" 3<&- </dev/null'
@@ -125,3 +126,8 @@ def running_cluster(folder: Path, segment_bytes: int, *master_flags: str, owners
 def running_master(folder: Path, *flags: str) -> contextlib.AbstractContextManager[Cluster]:
     """A master without memory."""
     return running_cluster(folder, 0, *flags, owners=0)
+
+
+def used_bytes(metrics_port: int) -> int:
+    """Bytes that the objects of a store on this host take."""
+    return int(read_metrics(f"127.0.0.1:{metrics_port}").get("allocated_bytes", 0))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from kvledger.observe import under_ray
 from kvledger.observe.metrics import INFO, METRICS, Type
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
-from kvledger.settings.config import SPECS, reference, values_that_skip_no_hit
+from kvledger.settings.config import SPECS, values_that_skip_no_hit
 from kvledger.settings.declaration import Group
 from kvledger.settings.loading import _WITHOUT_EFFECT
 
@@ -40,12 +40,17 @@ def shown(default: object) -> str:
     return f"`{default:g}`" if isinstance(default, float) else f"`{default}`"
 
 
+def ray_name(name: str) -> str:
+    """Ray's name for a sample of vLLM or kvledger."""
+    return under_ray.RAY_PREFIX + name.removeprefix(under_ray.USUAL_PREFIX)
+
+
 def settings_table(group: Group) -> str:
     """The settings of one group, with default and meaning."""
     body = "".join(
-        f"| `{name}` | {shown(default)} | {meaning} |\n"
-        for name, default, meaning in reference()
-        if SPECS[name].group is group
+        f"| `{name}` | {shown(spec.default)} | {spec.meaning} |\n"
+        for name, spec in SPECS.items()
+        if spec.group is group
     )
     return "| setting | default | meaning |\n| --- | --- | --- |\n" + body.replace("](docs/", "](../")
 
@@ -71,7 +76,7 @@ def metrics_table() -> str:
 def ray_rules() -> str:
     """One recording rule for each sample that kvledger has, and for each of vLLM's that the dashboard shows."""
     # Ray keeps the counters of a process that has ended, and an alert on a counter would then never end.
-    is_running = f" and on (job, instance, {under_ray.WORKER}) {under_ray.ray_name(INFO.full_name)}"
+    is_running = f" and on (job, instance, {under_ray.WORKER}) {ray_name(INFO.full_name)}"
     conditions = {}
     for metric in METRICS.values():
         for end in ("_bucket", "_sum", "_count") if metric.type is Type.HISTOGRAM else ("",):
@@ -80,7 +85,7 @@ def ray_rules() -> str:
     conditions |= dict.fromkeys(re.findall(r"vllm:(?!kvledger_)\w+", dashboard), "")
     instance = f'"instance", "/", "instance", "{under_ray.REPLICA}", "{under_ray.WORKER}"'
     return "".join(
-        f"      - record: {name}\n        expr: label_join({under_ray.ray_name(name)}{condition}, {instance})\n"
+        f"      - record: {name}\n        expr: label_join({ray_name(name)}{condition}, {instance})\n"
         for name, condition in conditions.items()
     )
 

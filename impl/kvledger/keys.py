@@ -89,11 +89,6 @@ def is_note(key: str) -> bool:
     return parse_key(key).group >= min(Note)
 
 
-def old_key(key: str) -> str:
-    """The key of the same KV in format 1."""
-    return "kvl1" + key[key.index("@") :]
-
-
 def fingerprint(facts: Mapping[str, object]) -> str:
     """64 bits of SHA-256, in hex, over `facts` in canonical JSON. Order does not matter, every value does."""
     text = json.dumps(dict(facts), sort_keys=True, separators=(",", ":"), default=str)

@@ -15,11 +15,11 @@ import psutil
 import pytest
 import torch
 
+from harness.cluster import used_bytes
 from harness.faults import Fault
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.master_http import used_bytes
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.save.staged import PIECE_BYTES
 from tests.support.processes import freeze, frozen, wait_until

@@ -20,6 +20,7 @@ from unittest import mock
 
 import pytest
 
+from harness.cluster import used_bytes
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store import attachment, launch, socket_server
 from kvledger.local_store.attachment import (
@@ -33,7 +34,7 @@ from kvledger.local_store.attachment import (
 )
 from kvledger.local_store.daemon_socket import peer, socket_name
 from kvledger.mooncake.host.addresses import check_master
-from kvledger.mooncake.master_http import list_keys, used_bytes
+from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.runtime.syscalls import pidfd_open
 from kvledger.settings.config import Settings

@@ -13,10 +13,10 @@ from prometheus_client import REGISTRY
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorLogging, KVConnectorProm
 from vllm.v1.metrics.prometheus import unregister_vllm_metrics
 
+from harness.cluster import used_bytes
 from harness.faults import Fault
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
-from kvledger.mooncake.master_http import used_bytes
 from kvledger.observe import metrics, store_watch
 from kvledger.observe.metrics import PREFIX
 from kvledger.plugin import NAME, register

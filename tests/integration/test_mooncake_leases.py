@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from kvledger.identity.names import group_names, piece_names
-from kvledger.keys import Heads, KeySpace, old_key
+from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.join import join_for_engine, store_health
@@ -51,7 +51,7 @@ class World:
 
     def put(self, names: Sequence[bytes], *, of: int = 0, old: bool = False) -> set[str]:
         keys = [key for s in range(of or 2) for key in self.keys.object_keys(shard=s, names=names, epoch="", of=of)]
-        keys, content = list(map(old_key, keys)) if old else keys, ctypes.create_string_buffer(64)
+        keys, content = [f"kvl1{key[4:]}" for key in keys] if old else keys, ctypes.create_string_buffer(64)
         assert set(self.client.put(keys, [[ctypes.addressof(content)]] * len(keys), [[64]] * len(keys))) == {0}
         self.stored += keys
         return set(keys)

@@ -22,7 +22,6 @@ from kvledger.keys import (
     is_tenantless,
     log_seed_key,
     mark,
-    old_key,
     parse_key,
     tag_in,
     tenant_tag,
@@ -50,7 +49,6 @@ def test_names_stay_what_they_are():
     assert keys.object_key(shard=1, name=b"\x07") == "kvl2@n@r1@g2@07"
     assert keys.object_keys(shard=1, names=[b"\x07"]) == ["kvl2@n@r1@g2@07"]
     assert keys.group_of(b"\x07") == 2
-    assert old_key("kvl2@kvl2@n@r1@g2@07") == "kvl1@kvl2@n@r1@g2@07"
 
 
 @pytest.mark.parametrize("note", Note)

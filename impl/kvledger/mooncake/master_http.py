@@ -43,11 +43,6 @@ def list_keys(metrics_port: int, *, host: str = "127.0.0.1") -> list[str]:
     return sorted(key for key in page.decode("utf-8", "replace").split("\n") if key)
 
 
-def used_bytes(metrics_port: int) -> int:
-    """Bytes that the objects of a store on this host take."""
-    return int(read_metrics(f"127.0.0.1:{metrics_port}").get("allocated_bytes", 0))
-
-
 def join_address(host: str, port: int) -> str:
     return f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
 

@@ -19,11 +19,6 @@ USUAL_PREFIX, RAY_PREFIX = "vllm:", "ray_vllm_"
 REPLICA, WORKER = "ReplicaId", "WorkerId"
 
 
-def ray_name(name: str) -> str:
-    """Ray's name for a sample of vLLM or kvledger."""
-    return RAY_PREFIX + name.removeprefix(USUAL_PREFIX)
-
-
 def usual_name(name: str) -> str:
     """The name that this sample has on the page of vLLM's own server."""
     return USUAL_PREFIX + name.removeprefix(RAY_PREFIX) if name.startswith(RAY_PREFIX) else name

@@ -736,11 +736,6 @@ SPECS: Mapping[str, Declaration] = declarations_of(Settings)
 """Every setting that users can give, by name."""
 
 
-def reference() -> list[tuple[str, object, str]]:
-    """Name, default and meaning of every setting, for the manual."""
-    return [(name, spec.default, spec.meaning) for name, spec in SPECS.items()]
-
-
 def values_that_skip_no_hit() -> dict[str, object]:
     """For each setting that skips saves or loads on purpose, the value that turns the skipping off."""
     return {name: spec.hits.value for name, spec in SPECS.items() if isinstance(spec.hits, SkippedUnless)}

@@ -14,7 +14,7 @@ from mooncake import mooncake_config
 
 from kvledger.errors import ConfigError
 from kvledger.settings import loading
-from kvledger.settings.config import Settings, reference
+from kvledger.settings.config import SPECS, Settings
 from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
 
@@ -48,8 +48,9 @@ def test_no_configuration_is_the_embedded_store() -> None:
 
 
 def test_every_setting_has_a_meaning_and_a_default_that_its_own_parser_accepts() -> None:
-    for name, default, meaning in reference():
-        assert meaning, name
+    for name, spec in SPECS.items():
+        assert spec.meaning, name
+        default = spec.default
         again = load_settings({name: default}, {})
         assert getattr(again, name) == getattr(load_settings({}, {}), name)
 
@@ -82,7 +83,8 @@ def test_every_setting_can_come_from_the_environment() -> None:
     special |= {"weights_digest": "sampled", "integrity": "crc32c", "share_tp": "on", "master_http": "off"}
     special |= {"compression": "zstd", "secret_file": "/run/secret", "metrics_address": "h:2"}
     special |= {"write_policy": "write_back"}
-    for name, default, _ in reference():
+    for name, spec in SPECS.items():
+        default = spec.default
         text = special.get(name, values[type(default)])
         if isinstance(default, int) and not isinstance(default, bool) and "bytes" not in name and "size" not in name:
             text = "7"
