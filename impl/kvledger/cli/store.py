@@ -154,13 +154,11 @@ def _status(file: Path | None, joined: Callable[[], bool]) -> Iterator[Callable[
 
 def _local_settings(transfer_config: str) -> Settings:
     settings = settings_of(transfer_config)
-    if settings.master_server_address is not None:
-        raise ConfigError(
-            "master_server_address",
-            settings.master_server_address,
-            "kvledger has not started this store, and does not manage it; unset the address to reach the local store",
-            settings.sources.get("master_server_address"),
+    if not settings.uses_local_store:
+        remedy = (
+            "kvledger has not started this store, and does not manage it; unset the address to reach the local store"
         )
+        raise settings.refusal("master_server_address", remedy)
     return settings
 
 

@@ -18,7 +18,7 @@ from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.local_store import memory_files
 from kvledger.mooncake.client import HEALTHY
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT
@@ -83,7 +83,7 @@ def check_owners(settings: Settings, segment_bytes: int) -> None:
         remedy = f"local_hostname = {settings.local_hostname} can name only one owner; remove its port, or use 1"
     else:
         return
-    raise ConfigError("store_owners", count, remedy, settings.sources.get("store_owners"))
+    raise settings.refusal("store_owners", remedy)
 
 
 def local_store_owners(wanted: int | None, segment_bytes: int, host: Host) -> int:

@@ -67,12 +67,8 @@ def naming_source(settings: ClientSettings) -> Iterator[None]:
     try:
         yield
     except StoreError as error:
-        source = (
-            "local store"
-            if settings.written.uses_local_store
-            else settings.written.sources.get("master_server_address")
-        )
-        if source is None:
+        source = settings.written.sources.get("master_server_address")
+        if source is None or settings.written.uses_local_store:
             raise
         raise StoreError(error.operation, error.code, f"{error.remedy}; the address is from {source}") from error
 

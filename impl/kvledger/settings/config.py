@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from kvledger.errors import ConfigError
 from kvledger.settings import config_values
 from kvledger.settings.declaration import Declaration, Group, Hits, SkippedUnless, declarations_of, setting
 from kvledger.settings.secret_text import shown_path
@@ -711,6 +712,10 @@ class Settings:
     def saves_as(self, kv_role: str | None) -> bool:
         """Whether an engine with this role saves. A consumer saves only its answers, and only if it is told to."""
         return kv_role != "kv_consumer" or self.save_decode_cache
+
+    def refusal(self, name: str, remedy: str) -> ConfigError:
+        """The error for a setting that cannot be used, with its value and its source."""
+        return ConfigError(name, getattr(self, name), remedy, self.sources.get(name, "default"))
 
     def describe(self) -> list[str]:
         """One line per setting (name, value, source), and one for each thing that has no effect."""

@@ -1,6 +1,5 @@
 """Checks that the settings fit together. `config_values.py` checks each value alone."""
 
-from kvledger.errors import ConfigError
 from kvledger.settings import config_values
 from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
@@ -27,20 +26,16 @@ def check_storage_node(settings: Settings) -> None:
             "a storage node has no disk tier; for Mooncake's SSD tier, rename the setting to ssd_tier_dir, which keeps the "
             "files. If disk_dir is meant for the engines, leave it out here"
         )
-        raise _refuse(settings, "disk_dir", remedy)
-
-
-def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
-    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field, "default"))
+        raise settings.refusal("disk_dir", remedy)
 
 
 def _check_size(settings: Settings, *, may_be_zero: bool) -> None:
     if settings.has_auto_size and not settings.uses_local_store:
         remedy = f"{NO_AUTO_SIZE}; name the memory that each `kvledger store` or rank gives, such as 64GiB"
-        raise _refuse(settings, "global_segment_size", remedy)
+        raise settings.refusal("global_segment_size", remedy)
     if not settings.segment_bytes and not may_be_zero:
         remedy = "use a size above 0, or mode 'standalone-store' where others own the memory"
-        raise _refuse(settings, "global_segment_size", remedy)
+        raise settings.refusal("global_segment_size", remedy)
 
 
 def _check_local_store(settings: Settings) -> None:
@@ -52,8 +47,8 @@ def _check_local_store(settings: Settings) -> None:
     }
     for field, wrong in only_external.items():
         if wrong:
-            raise _refuse(
-                settings, field, "this needs a Mooncake cluster; set master_server_address to its master, or remove it"
+            raise settings.refusal(
+                field, "this needs a Mooncake cluster; set master_server_address to its master, or remove it"
             )
     if (
         settings.ssd_tier_dir
@@ -61,30 +56,29 @@ def _check_local_store(settings: Settings) -> None:
         and folder_path(settings.ssd_tier_dir) == folder_path(settings.disk_dir)
     ):
         remedy = "ssd_tier_dir names the same directory, and the local store would convert the tier's files; use two directories"
-        raise _refuse(settings, "disk_dir", remedy)
+        raise settings.refusal("disk_dir", remedy)
 
 
 def _check_transfers(settings: Settings) -> None:
     if settings.device_name and settings.device_name_per_gpu:
         other = f"device_name = {settings.device_name!r} ({settings.sources['device_name']})"
-        raise _refuse(settings, "device_name_per_gpu", f"{other} is set, too; remove one of the two settings")
+        raise settings.refusal("device_name_per_gpu", f"{other} is set, too; remove one of the two settings")
     if settings.staging_bytes < settings.max_batch_bytes:
-        raise _refuse(
-            settings, "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
+        raise settings.refusal(
+            "staging_bytes", f"use at least max_batch_bytes ({settings.max_batch_bytes}), or lower that"
         )
     if settings.secret_file is not None and settings.transfer_mode == "direct":
         remedy = (
             "direct transfers cannot encrypt KV, and secret_file is set; remove transfer_mode, or set it to 'staged'"
         )
-        raise _refuse(settings, "transfer_mode", remedy)
+        raise settings.refusal("transfer_mode", remedy)
     if settings.integrity == "crc32c" and settings.asks_for_direct:
-        raise _refuse(
-            settings,
+        raise settings.refusal(
             "integrity",
             "direct transfers do not pass memory where a checksum could be made or compared; set transfer_mode to "
             "'staged', or integrity to 'on'",
         )
     if settings.lookup_wait_s > settings.lookup_timeout_s:
-        raise _refuse(
-            settings, "lookup_wait_s", f"use at most lookup_timeout_s ({settings.lookup_timeout_s:g}), or raise that"
+        raise settings.refusal(
+            "lookup_wait_s", f"use at most lookup_timeout_s ({settings.lookup_timeout_s:g}), or raise that"
         )

@@ -20,7 +20,7 @@ from socket import AF_INET, AF_INET6, AddressFamily
 
 import psutil
 
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import StoreError
 from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.settings.config_values import endpoints, is_locator
 from kvledger.settings.storage import ClientSettings
@@ -178,7 +178,7 @@ def _checked(settings: ClientSettings, named: str, master: str, *, gives_memory:
         return named
     if refused:
         remedy = f"{fault}, and the master is at {master}; use the address by which that host reaches this one, or leave it out"
-        raise ConfigError("local_hostname", named, remedy, settings.written.sources.get("local_hostname"))
+        raise settings.written.refusal("local_hostname", remedy)
     logger.warning("kvledger: local_hostname = %s: %s", named, fault)
     return named
 

@@ -101,8 +101,7 @@ def _a_gpu_lacks_dma_buf() -> bool:
 
 
 def _refuse(settings: Settings, field: str, remedy: str) -> ConfigError:
-    remedy += ", or set protocol to 'tcp'"
-    return ConfigError(field, getattr(settings, field), remedy, settings.sources.get(field))
+    return settings.refusal(field, f"{remedy}, or set protocol to 'tcp'")
 
 
 def _check_devices(settings: Settings, device_name: str, environ: Mapping[str, str]) -> None:
