@@ -93,6 +93,11 @@ def peer(connection: socket.socket) -> tuple[int, int]:
     return pid, uid
 
 
+def is_same_user(connection: socket.socket) -> bool:
+    """An abstract socket has no permissions, so both ends check their peer."""
+    return peer(connection)[1] == os.geteuid()
+
+
 def why_not_private(directory: Path) -> str:
     """What is wrong with a folder that should be this user's alone; nothing if it is, or is not there."""
     if not os.path.exists(directory):

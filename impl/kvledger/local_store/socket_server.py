@@ -22,6 +22,7 @@ from kvledger.local_store.daemon_socket import (
     MEMORY_REQUEST,
     DaemonInfo,
     Request,
+    is_same_user,
     peer,
     read_request,
     refusal,
@@ -125,7 +126,7 @@ class SocketServer:
                 self._faults.raised("accept", error)
                 time.sleep(_ACCEPT_PAUSE_S)  # it still waits there
                 return
-            if peer(connection)[1] != os.geteuid():
+            if not is_same_user(connection):
                 self._faults.record("foreign", "a process of another user asked for this store; it gets no answer")
                 connection.close()
                 continue
@@ -233,7 +234,7 @@ def refuse_all(listener: socket.socket, line: bytes) -> None:
     listener.close()
     for connection in waiting:
         with contextlib.suppress(OSError):
-            if peer(connection)[1] == os.geteuid():
+            if is_same_user(connection):
                 connection.sendall(line)
 
 

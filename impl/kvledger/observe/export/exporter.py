@@ -12,9 +12,10 @@ from vllm import envs
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
 
 from kvledger.keys import fingerprint
+from kvledger.local_store.daemon_socket import is_same_user
 from kvledger.mooncake.host.addresses import split_address
 from kvledger.observe.export.address import default_address
-from kvledger.observe.export.page import TIMEOUT_S, MetricsPage, is_same_user
+from kvledger.observe.export.page import TIMEOUT_S, MetricsPage
 from kvledger.observe.meter import INTERVAL_S, Figures, has_ended, merge, type_of
 from kvledger.observe.metrics import Type
 from kvledger.observe.stats import LedgerStats, Summary

@@ -6,7 +6,6 @@ The first engine runs the page. Every engine sends its figures there through a U
 import contextlib
 import json
 import logging
-import os
 import socket
 import socketserver
 import sys
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, MetricsHandler
 
-from kvledger.local_store.daemon_socket import peer
+from kvledger.local_store.daemon_socket import is_same_user
 from kvledger.mooncake.master_http import join_address
 from kvledger.observe.stats import LedgerPromMetrics
 
@@ -26,11 +25,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 5.0
-
-
-def is_same_user(connection: socket.socket) -> bool:
-    """An abstract Unix socket has no permissions, so both ends check their peer."""
-    return peer(connection)[1] == os.geteuid()
 
 
 class _Server(socketserver.ThreadingTCPServer):
