@@ -40,16 +40,11 @@ _FOR_BYTES = 0.95
 """Mooncake counts bytes, but files take whole blocks: about 8 KiB more for each object."""
 
 
-def named_tier_dir(settings: Settings) -> str | None:
-    """`ssd_tier_dir`, which only a storage node obeys."""
-    return None if settings.uses_local_store else settings.ssd_tier_dir
-
-
 def disk_root(settings: Settings, environ: Mapping[str, str]) -> Path | None:
     """The folder of the SSD tier that these settings ask for. Mooncake's variable wins."""
     if settings.uses_local_store and settings.disk_dir is not None:
         return None  # the engines read and write the disk tier themselves
-    named = named_tier_dir(settings)
+    named = None if settings.uses_local_store else settings.ssd_tier_dir
     if named is not None and not environ.get(VARIABLE):
         return Path(named).expanduser().resolve()
     return named_root(environ) if named is not None or settings.enable_offload else None
@@ -62,7 +57,7 @@ def buffer_bytes(settings: Settings, environ: Mapping[str, str]) -> int:
         return 0
     if environ.get(_BUFFER, "").isdecimal():
         return owners * int(environ[_BUFFER])
-    if named_tier_dir(settings) is None:
+    if settings.uses_local_store or settings.ssd_tier_dir is None:
         return owners * _MOONCAKE_BUFFER
     return owners * min(_MOONCAKE_BUFFER, max(_LEAST_BUFFER, settings.segment_bytes // 8 // owners))
 
@@ -82,10 +77,10 @@ class Disk:
 
     def open(self, settings: Settings, owners: int, environ: MutableMapping[str, str]) -> None:
         """Claim the folders, and set those variables of Mooncake that the user has not set. Raises OSError."""
-        if named_tier_dir(settings) is not None:
+        if settings.ssd_tier_dir is not None:
             self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.folders = [claim_in(self.root) for _ in range(owners)]
-        if named_tier_dir(settings) is not None:
+        if settings.ssd_tier_dir is not None:
             for folder in self.folders:
                 folder.path.chmod(0o700)
             environ.setdefault(_BUFFER, str(buffer_bytes(settings, environ) // owners))

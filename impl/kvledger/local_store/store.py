@@ -14,7 +14,7 @@ from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
 )
-from kvledger.local_store.disk import Disk, disk_root, named_tier_dir
+from kvledger.local_store.disk import Disk, disk_root
 from kvledger.local_store.master import SSD_TIER_FLAGS, end_master, start_master
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
@@ -71,7 +71,7 @@ class Store:
             folder.served_by(NOBODY)  # the master is new
 
     def _lose_disk(self, disk: Disk, cause: str, error: StoreError) -> None:
-        if named_tier_dir(self._settings) is None:
+        if self._settings.ssd_tier_dir is None:
             raise error
         disk.give_up(cause)
 

@@ -7,7 +7,7 @@ The result is typed, in range and consistent. Nothing is ignored without a line 
 import difflib
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvledger.errors import ConfigError
@@ -88,26 +88,14 @@ _MISSPELT = 0.75
 _FILE_LIMIT = 64 * 1024  # bytes
 
 
-def load_settings(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -> Settings:
-    """Read and check all sources.
+def load_settings(
+    extra_config: Mapping[str, Any], environ: Mapping[str, str], first_read: Mapping[str, Any] | None = None
+) -> Settings:
+    """Read and check all sources. `first_read` has the `sources` and `ignored` of a process that has passed its values on.
 
     Raises:
         ConfigError: the first thing that cannot be used.
     """
-    return checked_settings(*read_sources(extra_config, environ))
-
-
-def checked_settings(values: Mapping[str, Any], sources: Mapping[str, str], ignored: Sequence[str]) -> Settings:
-    """The settings of what `read_sources` has found. Raises ConfigError if they contradict each other."""
-    settings = Settings(**values, sources=sources, ignored=tuple(ignored))
-    check_consistency(settings)
-    return settings
-
-
-def read_sources(
-    extra_config: Mapping[str, Any], environ: Mapping[str, str]
-) -> tuple[dict[str, Any], dict[str, str], list[str]]:
-    """The value and the source of each setting that is given, and a line for each thing that has no effect."""
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
     services = _service_variables(environ)
@@ -125,7 +113,11 @@ def read_sources(
     if values.get("global_segment_size") == config_values.AUTO and values.get("mode") == "standalone-store":
         shown = f"global_segment_size = 'auto' ({sources['global_segment_size']})"
         ignored.append(f"{shown}: ignored, {NO_AUTO_SIZE}; give the storage nodes a size")
-    return values, sources, ignored
+    if first_read is not None:
+        sources, ignored = sources | first_read["sources"], first_read["ignored"]
+    settings = Settings(**values, sources=sources, ignored=tuple(ignored))
+    check_consistency(settings)
+    return settings
 
 
 def _service_variables(environ: Mapping[str, str]) -> list[str]:

@@ -18,7 +18,7 @@ from typing import Any
 from kvledger.errors import ConfigError, UnsupportedError
 from kvledger.keys import fingerprint
 from kvledger.settings.config import Settings
-from kvledger.settings.loading import MOONCAKE_VARIABLES, checked_settings, load_settings, read_sources
+from kvledger.settings.loading import MOONCAKE_VARIABLES, load_settings
 
 logger = logging.getLogger(__name__)
 
@@ -226,8 +226,7 @@ def settings_here(extra_config: Mapping[str, Any], environ: Mapping[str, str]) -
         values.pop(_OF_EACH_HOST, None)
         names = {"KVLEDGER_LOCAL_HOSTNAME", *(v for v, name in MOONCAKE_VARIABLES.items() if name == _OF_EACH_HOST)}
         own = {name: value for name, value in environ.items() if name in names}
-    values, sources, _ = read_sources(values, own)
-    return checked_settings(values, sources | made["sources"], made["ignored"])
+    return load_settings(values, own, made)
 
 
 def check_store_is_here(extra_config: Mapping[str, Any], settings: Settings) -> None:
