@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from kvledger.local_store import daemon_socket
 from kvledger.observe import metrics
 from kvledger.observe.export import exporter as module
 from kvledger.observe.export import page
@@ -67,7 +68,7 @@ def test_the_page_of_another_user_gets_no_figures(parts):
 
 @pytest.mark.parametrize("is_own", [True, False])
 def test_the_page_takes_figures_only_from_its_own_user(monkeypatch, is_own):
-    monkeypatch.setattr(page, "os", mock.Mock(geteuid=lambda: os.geteuid() + (not is_own)))
+    monkeypatch.setattr(daemon_socket, "os", mock.Mock(geteuid=lambda: os.geteuid() + (not is_own)))
     receiver = mock.MagicMock(_engines=set())
     sender, connection = socket.socketpair()
     with connection:
