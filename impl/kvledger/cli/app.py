@@ -6,6 +6,7 @@ import io
 import json
 import logging
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -277,7 +278,8 @@ def _described(
     space: stored.Namespace, sample: int, memory: masters.Listing | None, files: stored_files.Files
 ) -> dict[str, Any]:
     """One namespace in figures. Its bytes are those of some objects, taken for all. A sample is read from each tier."""
-    chosen = stored.sample(space, max(sample, 10))
+    wanted = max(sample, 10)
+    chosen = random.sample(space.keys, min(wanted, len(space.keys)))
     in_memory: dict[str, int] = {}
     if memory is not None and (listed := [key for key in chosen if key in memory.keys]):
         in_memory = stored.sizes(memory.host, memory.port, listed)

@@ -54,7 +54,7 @@ class Listing:
         return f"Mooncake cannot list the objects of the tenant {tenant_id!r}{has}"
 
 
-def find(stack: contextlib.ExitStack, settings: Settings, master_http: str | None = None) -> Storage:
+def find(stack: contextlib.ExitStack, settings: Settings, master_http: str | None) -> Storage:
     """The store that the settings or `master_http` name, or else the local store, which then stays until `stack` ends."""
     if master_http or not settings.uses_local_store:
         return Storage.at_master(settings)

@@ -3,7 +3,6 @@
 import contextlib
 import ctypes
 import json
-import random
 import time
 import urllib.parse
 from collections import Counter, defaultdict
@@ -116,11 +115,6 @@ def _size(copies: dict[str, Any]) -> int:
     return int(max(in_memory + on_disk, default=0))
 
 
-def sample(space: Namespace, most: int) -> list[str]:
-    """Some of its keys, by chance."""
-    return random.sample(space.keys, min(most, len(space.keys)))
-
-
 def buffer_for(size_of: dict[str, int]) -> int:
     """Bytes of the client's buffer for `read_back`. Mooncake reads the master's files through that buffer."""
     return max(SMALLEST_BUFFER, 2 * max(size_of.values()))
@@ -139,7 +133,7 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     return lost
 
 
-def key_prefixes(namespace: str, tags: Iterable[str] = ("",)) -> tuple[str, ...]:
+def key_prefixes(namespace: str, tags: Iterable[str]) -> tuple[str, ...]:
     """How the namespace's keys begin, in each format and with each `tenant_tag`."""
     # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
     return tuple(f"{start}@{namespace}{tag}@r" for tag in dict.fromkeys(tags) for start in FORMATS)

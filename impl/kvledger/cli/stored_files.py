@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes
 from kvledger.errors import ConfigError
-from kvledger.keys import CHECKED, DEFAULT_TENANT, FORMATS, tenant_tag
+from kvledger.keys import CHECKED, FORMATS, tenant_tag
 from kvledger.local_store import known_disk_tiers, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
@@ -96,13 +96,7 @@ def inherited_disk_dir(settings: Settings) -> str | None:
 class Files:
     """The objects in these disk tiers, with those that still wait for their migration. Each method may raise ConfigError."""
 
-    def __init__(
-        self,
-        roots: Sequence[Path],
-        missing: Sequence[Path] = (),
-        others: Sequence[Tier] = (),
-        tenant_id: str = DEFAULT_TENANT,
-    ) -> None:
+    def __init__(self, roots: Sequence[Path], missing: Sequence[Path], others: Sequence[Tier], tenant_id: str) -> None:
         self._tenant_id = tenant_id
         self._tags = tenant_tag(tenant_id), ""
         self.disk_tiers = [as_seen_by(tenant_id, DiskTier(root)) for root in roots]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvledger.cli.stored_files import Files
-from kvledger.keys import KeySpace, log_seed_key, tenant_tag
+from kvledger.keys import DEFAULT_TENANT, KeySpace, log_seed_key, tenant_tag
 from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Rows, Stored
@@ -56,7 +56,7 @@ def test_a_cleared_name_is_no_longer_shared(default, named, is_evicted):
     assert named.has_each([OLD]) == [True]
     if is_evicted:
         assert [default.remove(OLD), default.remove(NEW)] == [True, True]
-    files = Files([default.root])
+    files = Files([default.root], missing=[], others=[], tenant_id=DEFAULT_TENANT)
     with files.clearing():
         files.remove("p@n")
     write(default, OLD)
