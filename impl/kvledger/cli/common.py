@@ -63,6 +63,11 @@ class Commands(typer.Typer):
         return super().command(name, cls=_Command, **options)
 
 
+def bar(length: float) -> str:
+    mark = "█" if console.encoding.startswith("utf") else "#"
+    return mark * round(length)
+
+
 def fail(text: object) -> NoReturn:
     """End with a line that says what to do, and exit code 1."""
     console.print(f"error: {text}", style="red")

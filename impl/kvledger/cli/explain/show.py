@@ -4,7 +4,7 @@ from rich.table import Table
 
 from kvledger.analysis.misses.causes import PASSAGES, Cause, Position
 from kvledger.cli import units
-from kvledger.cli.common import console, wide_console
+from kvledger.cli.common import bar, console, wide_console
 from kvledger.cli.explain.report import Report, Split, Tenant, avoidable_tokens
 from kvledger.cli.explain.verdict import NOTABLE, Verdict
 from kvledger.cli.explain.words import ABOUT_PASSAGES, printable, when, where, words_of
@@ -87,10 +87,9 @@ def _causes(report: Report) -> Table:
     table.add_column("tokens", justify="right")
     table.add_column("of the prefill", justify="right")
     table.add_column()
-    mark = "█" if console.encoding.startswith("utf") else "#"
     for row in report.causes:
         label = words_of(row.cause, row.detail).label
-        table.add_row(label, f"{row.tokens:,}", f"{row.share:.1%}", mark * round(BAR * row.share))
+        table.add_row(label, f"{row.tokens:,}", f"{row.share:.1%}", bar(BAR * row.share))
         for change in report.changes if row.cause is Cause.CHANGED and not row.detail else ():
             place = where(Position(change.position, change.end))
             table.add_row(f"  {place}", f"{change.tokens:,}", f"{change.share:.1%}")

@@ -6,7 +6,7 @@ from rich.table import Table
 
 from kvledger.analysis.sizing.routing import Routing
 from kvledger.cli import units
-from kvledger.cli.common import console, wide_console
+from kvledger.cli.common import bar, console, wide_console
 from kvledger.cli.plan.report import CLEAR_GAIN, OtherRouting, Report, Today, write_back_pays
 from kvledger.mooncake.host.memory import readable
 
@@ -72,7 +72,7 @@ def _memory_table(report: Report) -> Table:
     todays = report.today.memory_bytes if report.today else 0
     blanks = [""] * (len(_headings(report)) - 1)
     least = report.hit_rate_without_store
-    table.add_row("no store", f"{least:.1%}", *blanks, _bar(least))
+    table.add_row("no store", f"{least:.1%}", *blanks, bar(BAR * least))
     for row in report.sizes:
         table.add_row(
             _size(row.bytes, fills=row.memory_fills),
@@ -80,10 +80,10 @@ def _memory_table(report: Report) -> Table:
             _tokens(row.memory_saved_tokens_per_second),
             _scaled(row.memory_read_bytes_per_second, 1e9),
             _scaled(row.memory_peak_read_bytes_per_second, 1e9),
-            _bar(row.memory_hit_rate) + (" < today" if row.bytes == todays else ""),
+            bar(BAR * row.memory_hit_rate) + (" < today" if row.bytes == todays else ""),
         )
     best = report.hit_rate_with_endless_store
-    table.add_row("endless", f"{best:.1%}", *blanks, _bar(best))
+    table.add_row("endless", f"{best:.1%}", *blanks, bar(BAR * best))
     return table
 
 
@@ -206,11 +206,6 @@ def _other_routing(other: OtherRouting) -> Iterator[str]:
 
 def _size(size: int, *, fills: bool) -> str:
     return readable(size) if fills else f"* {readable(size)}"
-
-
-def _bar(share: float) -> str:
-    mark = "█" if console.encoding.startswith("utf") else "#"
-    return mark * round(BAR * share)
 
 
 def _percents(*shares: float | None) -> list[str]:
