@@ -158,21 +158,21 @@ def _from_file(path: str) -> list[tuple[str, object]]:
 def _changed(config: dict[str, Any], options: list[tuple[str, object]]) -> dict[str, Any]:
     """A whole configuration replaces `config`. Dotted options then change single values."""
     for name, value in sorted(options, key=lambda option: "." in option[0]):
+        text = value if isinstance(value, str) else json.dumps(value, default=str)
         if "." in name:
-            _put(config, name.partition(".")[2], value)
+            _put(config, name.partition(".")[2], text)
         else:
-            config = read_config(value if isinstance(value, str) else json.dumps(value, default=str))
+            config = read_config(text)
     return config
 
 
-def _put(config: dict[str, Any], path: str, value: object) -> None:
+def _put(config: dict[str, Any], path: str, text: str) -> None:
     """`--kv-transfer-config.a.b VALUE` and, for lists, `--kv-transfer-config.a+ ONE,TWO`."""
     *outer, last = path.split(".")
     for name in outer:
         if not isinstance(config.get(name), dict):
             config[name] = {}
         config = config[name]
-    text = value if isinstance(value, str) else json.dumps(value, default=str)
     if last.endswith("+"):
         config.setdefault(last.removesuffix("+"), []).extend(text.split(","))
         return
