@@ -91,9 +91,9 @@ def test_loaded_blocks_do_not_pass_the_check(engines):
     engines(ranks=2, heads=1).serve("a", PROMPT)
     warm = engines(ranks=2, heads=1)
     assert warm.serve("b", PROMPT, max_tokens=1) == 16
-    assert warm.connector.scheduler_side._replication_check.wants_blocks
+    assert warm.connector.scheduler_side._replication_check.has_work
     warm.serve("c", [7, *PROMPT])
-    assert not warm.connector.scheduler_side._replication_check.wants_blocks
+    assert not warm.connector.scheduler_side._replication_check.has_work
 
 
 @pytest.mark.parametrize(("second_seed", "differ"), [(1, False), (2, True)], ids=["copies", "shares"])

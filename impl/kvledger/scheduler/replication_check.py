@@ -51,13 +51,9 @@ class ReplicationCheck:
         """What the samples have shown, if ranks differ."""
 
     @property
-    def wants_blocks(self) -> bool:
-        return bool(self._open) and self.difference is None
-
-    @property
     def has_work(self) -> bool:
         """Whether a group still needs a sample, which any later step may give."""
-        return self.wants_blocks
+        return bool(self._open) and self.difference is None
 
     @property
     def awaits_samples(self) -> bool:

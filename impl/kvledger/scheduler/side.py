@@ -379,7 +379,7 @@ class SchedulerSide:
         self._upkeep.scheduled(output, saves, self._admissions)
         if loads or saves or unproven:
             self.observer.step([*loads, *saves, *unproven], now)
-        samples = self._choose_samples(output) if self._replication_check.wants_blocks else ()
+        samples = self._choose_samples(output) if self._replication_check.has_work else ()
         saves, dropped = self._replication_check.sort(saves)
         if dropped or unproven:
             self._drop([*dropped, *unproven])

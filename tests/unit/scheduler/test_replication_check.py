@@ -32,7 +32,7 @@ def choose(check, computed, scheduled, replay_start=0):
 def test_the_sample_is_of_a_block_that_the_step_fills(computed, scheduled, chosen):
     check = make_check(FULL, STATE)
     assert choose(check, computed, scheduled) == chosen
-    assert (check.awaits_samples, check.wants_blocks) == (bool(chosen), not chosen)
+    assert (check.awaits_samples, check.has_work) == (bool(chosen), not chosen)
 
 
 def test_a_block_that_vllm_runs_through_the_model_again_is_still_a_loaded_block():
@@ -54,16 +54,16 @@ def test_a_block_that_vllm_has_not_allocated_is_not_sampled():
 
 
 def test_an_engine_without_copies_samples_nothing():
-    assert not make_check(plans.full(), STATE).wants_blocks
+    assert not make_check(plans.full(), STATE).has_work
 
 
 def test_zeros_pass_only_if_the_model_never_writes_anything_else():
     check, zeros = make_check(FULL), (LayerSample("layer", np.zeros(4, np.float32)),)
     for _ in range(BLANK_SAMPLES):
-        assert check.wants_blocks
+        assert check.has_work
         check.ask(0)
         check.answer([Sample(0, 0, zeros), Sample(0, 1, zeros)])
-    assert (check.wants_blocks, check.awaits_samples, check.difference) == (False, False, None)
+    assert (check.has_work, check.awaits_samples, check.difference) == (False, False, None)
 
 
 def test_a_second_sample_of_one_rank_is_refused():
@@ -84,7 +84,7 @@ def test_a_block_that_no_step_has_changed_never_passes_and_never_differs():
     for _ in range(BLANK_SAMPLES + 1):
         assert choose(check, 9, 1) == [(1, 23)]
         answer_with_old_values(check, 1)
-    assert (check.wants_blocks, check.difference) == (True, None)
+    assert (check.has_work, check.difference) == (True, None)
 
 
 def test_all_of_a_block_counts_if_earlier_steps_have_written_its_first_tokens():

@@ -14,23 +14,20 @@ class LoadsInFlight:
 
     def __init__(self, bound_s: float) -> None:
         self._bound_s = bound_s
-        self._loads: set[LoadInFlight] = set()
         self._by_name: dict[bytes, LoadInFlight] = {}
 
     def begin(self, state: HitState, names: Sequence[bytes]) -> None:
         """Note that the request begins to load these blocks."""
         self.end(state)
         load = state.load_in_flight = LoadInFlight(names)
-        self._loads.add(load)
         self._by_name.update(dict.fromkeys(names, load))
 
     def end(self, state: HitState) -> None:
         """Stop others from waiting for this request's load, if it has a load."""
         load = state.load_in_flight
         state.load_in_flight = None
-        if load is None or load not in self._loads:
+        if load is None:
             return
-        self._loads.remove(load)
         for name in load.names:
             if self._by_name.get(name) is load:  # a request that waited for `bound_s` may load this block, too
                 del self._by_name[name]
@@ -48,5 +45,4 @@ class LoadsInFlight:
 
     def clear(self) -> None:
         """Forget all loads. After a cache reset they bring outdated KV, so no request should wait for them."""
-        self._loads.clear()
         self._by_name.clear()
