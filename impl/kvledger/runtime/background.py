@@ -80,13 +80,14 @@ class WorkerThread(Generic[Work]):
         lost: "Callable[[WorkerThread[Work], Work | None, BaseException, bool], None]",
     ) -> None:
         self.name = name
+        self.running: Work | None = None
+        """The work that the thread is in, given up or not."""
         self._take = take
         self._run = run
         self._prepare = prepare
         self._lost = lost
         self._stop = threading.Event()
         self._settled = threading.Event()  # the first `prepare` is over
-        self._work: Work | None = None
         self._ready = False
         self._deaths = 0
         self._thread = threading.Thread(target=self._loop, name=f"kvledger-{name}", daemon=True)
@@ -117,8 +118,8 @@ class WorkerThread(Generic[Work]):
             try:
                 self._run_all()
             except BaseException as error:  # noqa: BLE001 - whatever ends the thread, its jobs must be reported
-                over = self._die(error)
-                if over or self._stop.wait(RESTART_PAUSE_S):
+                self._die(error)
+                if self.over or self._stop.wait(RESTART_PAUSE_S):
                     return
             else:
                 return
@@ -129,21 +130,20 @@ class WorkerThread(Generic[Work]):
         self._ready = True
         self._settled.set()
         while (work := self._take(self._stop.is_set)) is not None:
-            self._work = work
+            self.running = work
             self._run(work)
-            self._work = None
+            self.running = None
             self._deaths = 0
 
-    def _die(self, error: BaseException) -> bool:
+    def _die(self, error: BaseException) -> None:
         """Not alive first, then report: whoever queues work and finds the thread alive afterwards is reported here."""
         self._ready = False
         self._deaths += 1
         try:
-            self._lost(self, self._work, error, self.over)
+            self._lost(self, self.running, error, self.over)
         finally:
-            self._work = None
+            self.running = None
             self._settled.set()
-        return self.over
 
     @property
     def over(self) -> bool:
@@ -154,11 +154,6 @@ class WorkerThread(Generic[Work]):
     def alive(self) -> bool:
         """Whether the thread takes work."""
         return self._ready and self._thread.is_alive()
-
-    @property
-    def running(self) -> Work | None:
-        """The work that the thread is in, given up or not."""
-        return self._work
 
     def ask_to_stop(self) -> None:
         """The thread ends after its current work; whoever can wake it should."""

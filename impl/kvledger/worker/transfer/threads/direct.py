@@ -46,7 +46,7 @@ class DirectThreads(TransferThreads):
 
     def _trailers(self) -> StagingArea:
         size = self._context.objects.checksum.trailer_bytes
-        segments = max(layout.segments_per_object for layout in self._context.objects.layouts.values())
+        segments = max(layout.segments_per_object for layout in self.layouts.values())
         area = StagingArea(
             total_bytes=TRAILER_AREA_BYTES,
             batch_bytes=objects_per_call(
@@ -62,9 +62,7 @@ class DirectThreads(TransferThreads):
         return area
 
     def register_blocks(self) -> None:
-        for address, size in {
-            region for layout in self._context.objects.layouts.values() for region in layout.regions()
-        }:
+        for address, size in {region for layout in self.layouts.values() for region in layout.regions()}:
             if address not in self._registered:
                 self._context.store.calls.client.register(address, size)
                 self._registered.add(address)
