@@ -14,6 +14,7 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import accumulate
 from typing import NamedTuple
 
 from kvledger.ageing import in_the_past
@@ -225,9 +226,5 @@ def _places(files: Sequence[Candidate]) -> Files:
 
 def _first_within(files: Files, most_bytes: int) -> Files:
     """At least one file."""
-    total = 0
-    for count, (_, size) in enumerate(files):
-        total += cost(size)
-        if count and total > most_bytes:
-            return files[:count]
-    return files
+    fitting = sum(total <= most_bytes for total in accumulate(cost(size) for _, size in files))
+    return files[: max(1, fitting)]
