@@ -33,10 +33,9 @@ def hashes_what_drafts_read(vllm_config: "VllmConfig") -> bool:
 
 def heads_differ(vllm_config: "VllmConfig") -> bool:
     """Whether a draft model caches other KV heads than the served model: ranks do not divide them alike."""
-    speculative = vllm_config.speculative_config
-    if speculative is None or not draft_has_kv(speculative):
+    if not draft_has_kv(vllm_config):
         return False
-    target, draft = vllm_config.model_config, speculative.draft_model_config
+    target, draft = vllm_config.model_config, vllm_config.speculative_config.draft_model_config
     if target.use_mla or draft.use_mla:
         return bool(target.use_mla != draft.use_mla)
     return bool(target.get_total_num_kv_heads() != draft.get_total_num_kv_heads())

@@ -35,8 +35,7 @@ def plain_floats(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") ->
     modules = vllm_config.compilation_config.static_forward_context
     names = [name for name in {**modules, **specs} if name in specs]
     own = [name for name in names if not getattr(modules.get(name), "is_draft_layer", False)]
-    speculative = vllm_config.speculative_config
-    if own == names and speculative is not None and draft_has_kv(speculative):
+    if own == names and draft_has_kv(vllm_config):
         own = _before_draft(names, vllm_config.model_config.get_total_num_hidden_layers())
     return {name: floats for name in own if (floats := floats_of(specs[name]))}
 

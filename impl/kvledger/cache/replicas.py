@@ -65,9 +65,8 @@ def _shard_counts(vllm_config: "VllmConfig", layer: LayerKind, tp: int) -> list[
     # With more ranks than KV heads, vLLM gives neighbours the same head. A spec does not say how many heads the layer has in
     # all, nor whether the layer belongs to the draft model. So every number counts that the layer could have.
     models = [vllm_config.model_config]
-    speculative = vllm_config.speculative_config
-    if speculative is not None and draft_has_kv(speculative):
-        models.append(speculative.draft_model_config)
+    if draft_has_kv(vllm_config):
+        models.append(vllm_config.speculative_config.draft_model_config)
     counts = [count for model in models for count in _kv_head_counts(model, layer.head_size)]
     return [count for count in counts if count > 0] or [tp]
 

@@ -57,14 +57,9 @@ def _type_name(chosen: object) -> str:
     return "fp8_e4m3" if name in _FP8_E4M3 else name
 
 
-def _draft(vllm_config: "VllmConfig") -> Any:
-    speculative = vllm_config.speculative_config
-    return speculative if speculative is not None and draft_has_kv(speculative) else None
-
-
 def _draft_type(vllm_config: "VllmConfig", dtype: str) -> str:
-    draft = _draft(vllm_config)
-    return dtype if draft is None or draft.kv_cache_dtype is None else _type_name(draft.kv_cache_dtype)
+    chosen = vllm_config.speculative_config.kv_cache_dtype if draft_has_kv(vllm_config) else None
+    return dtype if chosen is None else _type_name(chosen)
 
 
 def _on_cuda(dtypes: set[str]) -> dict[str, str]:
@@ -104,7 +99,6 @@ def _on_rocm(vllm_config: "VllmConfig", dtypes: set[str]) -> dict[str, Any]:
 def _other_backends(vllm_config: "VllmConfig") -> dict[str, str]:
     """Backends that the user has chosen for some layers only. The fact `machine` has the backend of all others."""
     chosen = dict(vllm_config.attention_config.backend_per_kind)
-    draft = _draft(vllm_config)
-    if draft is not None and draft.attention_backend is not None:
-        chosen["draft"] = draft.attention_backend
+    if draft_has_kv(vllm_config) and (of_draft := vllm_config.speculative_config.attention_backend) is not None:
+        chosen["draft"] = of_draft
     return {layers: backend.name for layers, backend in sorted(chosen.items())}

@@ -70,7 +70,8 @@ def begin_load(vllm_config: "VllmConfig", settings: Settings | None) -> None:
     if settings is None:
         return
     _loading.append((vllm_config.model_config, vllm_config.load_config, settings))
-    if (speculative := vllm_config.speculative_config) is not None and draft_has_kv(speculative):
+    if draft_has_kv(vllm_config):
+        speculative = vllm_config.speculative_config
         load = speculative.draft_load_config or vllm_config.load_config
         _loading.append((speculative.draft_model_config, load, settings))
     for model, load, _ in _loading:

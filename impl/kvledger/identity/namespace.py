@@ -29,7 +29,7 @@ from kvledger.settings.storage import Storage
 from kvledger.vllm_glue.compat import cache_groups, draft_has_kv, newer_facts
 
 if TYPE_CHECKING:
-    from vllm.config import LoadConfig, SpeculativeConfig, VllmConfig
+    from vllm.config import LoadConfig, VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheConfig
 
 logger = logging.getLogger(__name__)
@@ -120,10 +120,11 @@ def _machine(vllm_config: "VllmConfig") -> dict[str, Any]:
     return facts
 
 
-def _draft(speculative: "SpeculativeConfig | None", vllm_config: "VllmConfig", settings: Settings) -> dict[str, Any]:
+def _draft(vllm_config: "VllmConfig", settings: Settings) -> dict[str, Any]:
     """The draft model, where it has KV of its own beside the served model's; nothing for n-grams and the like."""
-    if speculative is None or not draft_has_kv(speculative):
+    if not draft_has_kv(vllm_config):
         return {}
+    speculative = vllm_config.speculative_config
     load = speculative.draft_load_config or _load_config(vllm_config)
     return {
         "method": str(speculative.method),
@@ -178,7 +179,7 @@ def engine_facts(vllm_config: "VllmConfig", settings: Settings) -> dict[str, Any
             "skipped_layers": sorted(map(str, vllm_config.cache_config.kv_cache_dtype_skip_layers)),
         },
         "machine": _machine(vllm_config),
-        "draft": _draft(vllm_config.speculative_config, vllm_config, settings),
+        "draft": _draft(vllm_config, settings),
         "adapters": _adapters(vllm_config),
         "others": _others(vllm_config),
     }

@@ -15,7 +15,7 @@ from kvledger.settings.releases import unusable_vllm
 
 if TYPE_CHECKING:
     import torch
-    from vllm.config import SpeculativeConfig, VllmConfig
+    from vllm.config import VllmConfig
     from vllm.v1.core.block_pool import BlockPool
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_cache_interface import KVCacheConfig
@@ -322,8 +322,11 @@ def _fields(value: Any) -> dict[str, Any]:
 # -- draft models ----------------------------------------------------------
 
 
-def draft_has_kv(speculative: "SpeculativeConfig") -> bool:
-    """Whether the draft model may have KV of its own. From 0.35 on vLLM does not say, so every separate model counts."""
+def draft_has_kv(vllm_config: "VllmConfig") -> bool:
+    """Whether a draft model may have KV of its own. From 0.35 on vLLM does not say, so every separate model counts."""
+    speculative = vllm_config.speculative_config
+    if speculative is None:
+        return False
     if hasattr(speculative, "uses_draft_kv_cache"):
         return bool(speculative.uses_draft_kv_cache())
     draft = speculative.draft_model_config
