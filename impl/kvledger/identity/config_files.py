@@ -80,7 +80,7 @@ def digests_in(folder: Path | None, names: Iterable[str]) -> dict[str, str]:
 
 def digest_of(file: Path) -> str:
     if file.name in CONFIGS:
-        return _digest_json(_stable(json.loads(file.read_bytes())))
+        return _config_digest(json.loads(file.read_bytes()))
     return hashlib.sha256(file.read_bytes()).hexdigest()[:16]
 
 
@@ -128,7 +128,7 @@ def _origin(model: "ModelConfig", load: "LoadConfig", snapshot: Path | None) -> 
         commit = commit or getattr(model.hf_config, "_commit_hash", None)
     else:
         commit = hub_commit(model, load.download_dir)
-    return str(commit or _digest_json(_stable(model.hf_config.to_dict())))
+    return str(commit or _config_digest(model.hf_config.to_dict()))
 
 
 def _parts(home: Path | None) -> list[str]:
@@ -160,9 +160,6 @@ def _vocabulary(model: "ModelConfig", home: Path | None) -> dict[str, Any]:
     return digests_in(folder, _VOCABULARY) | other_commit
 
 
-def _stable(config: dict[str, Any]) -> dict[str, Any]:
-    return {k: v for k, v in config.items() if k not in _VOLATILE}
-
-
-def _digest_json(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:16]
+def _config_digest(config: dict[str, Any]) -> str:
+    stable = {k: v for k, v in config.items() if k not in _VOLATILE}
+    return hashlib.sha256(json.dumps(stable, sort_keys=True, default=str).encode()).hexdigest()[:16]

@@ -24,7 +24,7 @@ from torch import nn
 
 from kvledger.errors import UnsupportedError
 from kvledger.identity.config_files import digest_of, folders_of
-from kvledger.identity.model_content import ENGINE_PACKAGES, LAYER_CODE, origins, text_of
+from kvledger.identity.model_content import ENGINE_PACKAGES, LAYER_CODE, OF_EVERY_MODULE, origins, text_of
 from kvledger.keys import fingerprint
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,6 @@ _FUNCTION_TYPES = frozenset(_FUNCTIONS)
 _DATA = frozenset({bool, int, float, str, type(None), list, tuple, dict, set, torch.Tensor, torch.dtype})
 """Most attributes have these types. An engine inside a program searches before each call, so they are skipped first."""
 _VALUES = (bool, int, float, str)
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 
 class Patch(NamedTuple):
@@ -170,7 +169,7 @@ class _Search:
     def _in_attributes(self, owner: object) -> None:
         kind = type(owner)
         for name, value in getattr(owner, "__dict__", {}).items():
-            if type(value) in _DATA or name in _OF_EVERY_MODULE or _is_plain(value):
+            if type(value) in _DATA or name in OF_EVERY_MODULE or _is_plain(value):
                 continue
             if callable(value) and _has_method(kind, name):
                 self._in_method(kind, name, value, is_strict=name == "forward")

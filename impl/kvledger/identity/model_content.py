@@ -43,7 +43,7 @@ _COUNTED_INTEGERS = re.compile(
     r"(\w*_)?(eps|epsilon|scale|scaling|factor|multiplier|cap|window|top_k|renormalize|neox_style)|(start|end)_layer"
 )
 """All floats count. Other integers and flags are often counters, addresses, or numbers of devices."""
-_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 _PLAIN = frozenset({int, bool, str, type(None)})
 
 LAYER_CODE = ("vllm.model_executor.", "vllm.models.", "vllm.v1.attention.", "vllm.third_party.", "vllm.kernels.")
@@ -110,7 +110,7 @@ class Content:
                 self.add(f"{path}.{key}" if isinstance(key, str) else f"{path}[{_index(key, place)}]", item)
 
     def _add_module(self, path: str, module: nn.Module) -> None:
-        attributes = {name: value for name, value in vars(module).items() if name not in _OF_EVERY_MODULE}
+        attributes = {name: value for name, value in vars(module).items() if name not in OF_EVERY_MODULE}
         # The function holds a packed copy. `weight` is then empty, or a stale copy that no forward reads.
         if getattr(attributes.get("cpu_linear"), "__closure__", None):
             self._add_packed(path, attributes["cpu_linear"])

@@ -154,11 +154,10 @@ class Ranks:
             self.obstacle = readings
             return None
         if len(readings) != self._count:
-            cause = f"{len(readings)} of {self._count} ranks answer this process, as with an external launcher"
-            self.obstacle = cause
+            self.obstacle = f"{len(readings)} of {self._count} ranks answer this process, as with an external launcher"
             if self.are_readable or not readings:
                 return None
-            readings = [reading._replace(unreadable=cause) for reading in readings]
+            readings = [reading._replace(unreadable=self.obstacle) for reading in readings]
         if causes := [reading.unreadable for reading in readings if reading.unreadable]:
             self.obstacle = causes[0]
         return None if any(reading.has_failed for reading in readings) else readings

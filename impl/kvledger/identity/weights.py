@@ -205,15 +205,13 @@ def _tensors(path: Path, size: int, notes: set[str]) -> Iterable[Region]:
             raise ValueError("header longer than the file")
         header = json.loads(f.read(length))
     meta = {k: v for k, v in header.pop("__metadata__", {}).items() if k not in ("format", "total_size")}
-    regions = []
     for name, entry in header.items():
         begin, end = entry["data_offsets"]
         if not 0 <= begin <= end <= size - 8 - length:
             raise ValueError(f"{name} lies outside the file")
-        regions.append(Region(f"{name}:{entry['dtype']}:{entry['shape']}", path, 8 + length + begin, end - begin))
+        yield Region(f"{name}:{entry['dtype']}:{entry['shape']}", path, 8 + length + begin, end - begin)
     if meta:
         notes.add(json.dumps(meta, sort_keys=True))
-    return regions
 
 
 def _records(path: Path) -> Iterable[Region]:
