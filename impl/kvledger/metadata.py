@@ -112,10 +112,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         problems: Iterable[RankProblems] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
-        said, copies = (
-            defaultdict[tuple[int, Result, tuple[int, ...]], list[int]](list),
-            defaultdict[int, list[int]](list),
-        )
+        said = defaultdict[tuple[int, Result, tuple[int, ...]], list[int]](list)
+        copies = defaultdict[int, list[int]](list)
         for report in reports:
             for rank in report.ranks:
                 said[rank, report.result, report.bad].append(report.job_id)

@@ -30,7 +30,6 @@ def tally_logs(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> 
     groups = Groups(len(trace), tallies)
     finder = IncidentFinder(len(trace), trace.facts.values())
     period_requests = max(LEAST_PERIOD, -(-len(trace) // PERIODS))
-    first_ms = None
     for index, (one, match) in enumerate(_matches(trace, progress)):
         number, request, prefill = one
         parts = analysis.split(request, prefill, match)
@@ -42,9 +41,7 @@ def tally_logs(trace: Trace, progress: Progress, *, by_tenant: bool = False) -> 
         finder.add(one, match.prefix, parts)
         arrivals_ms[number] = request.at_ms
         tallies.engines.add(request.engine)
-        if first_ms is None:
-            first_ms = request.at_ms
-        tallies.seconds = (request.at_ms - first_ms) / 1000
+        tallies.seconds = (request.at_ms - tallies.periods[0].begin_ms) / 1000
     groups.close()
     tallies.incidents = finder.found()
     if without_hit := len(trace) - tallies.whole.requests:
