@@ -191,7 +191,9 @@ class Sides:
         self.keys = self._build_keys()
         if self._is_scheduler:
             self.check_ranks(self._ask_ranks("adopt", self._facts, self._heads))
-            self._size_store()
+            if self.attachment is not None and settings.has_auto_size:
+                # Only the scheduler grows the store. It starts last, so the ranks have their memory, and the cache its size.
+                self.attachment.grow_towards(wanted_bytes(self._plan), settings)
             self._build_scheduler()
         else:
             self.rank = self._make_rank()
@@ -329,14 +331,6 @@ class Sides:
             of_ranks=self._facts,
             secrets=self._secrets,
         )
-
-    def _size_store(self) -> None:
-        """Grow a local store of automatic size to fit this engine.
-
-        Only the scheduler does this. It starts last, so the ranks have taken their memory, and the cache has its size.
-        """
-        if self.attachment is not None and self.settings.has_auto_size:
-            self.attachment.grow_towards(wanted_bytes(self._plan), self.settings)
 
     def _build_scheduler(self) -> None:
         with ExitStack() as if_failed:

@@ -47,6 +47,7 @@ from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
 from kvledger.settings.config import Settings
+from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
 from kvledger.settings.secret_file import read_secrets, secret_warnings
@@ -60,7 +61,6 @@ from kvledger.settings.transfer_config import (
     ours,
     read_config,
     settings_in,
-    storage_node_settings,
 )
 from kvledger.tiers.disk import place
 
@@ -132,7 +132,8 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
 def examine_storage_node(text: str, environ: Mapping[str, str]) -> Findings:
     """The checks that concern `kvledger store`. They leave out the free memory, which a running store has already taken."""
     yield Finding(True, f"{_own_versions()}; vLLM is not checked, because a storage node does not need it")
-    settings = storage_node_settings(read_config(text), environ)
+    settings = settings_in(read_config(text), environ)
+    check_storage_node(settings)
     yield Finding(True, _VALID)
     yield from _until_wrong(
         [

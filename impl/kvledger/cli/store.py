@@ -33,9 +33,9 @@ from kvledger.mooncake.master_http import read_metrics
 from kvledger.runtime.background import call_within
 from kvledger.runtime.clock import real_time
 from kvledger.settings.config import Settings
+from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
-from kvledger.settings.transfer_config import read_config, storage_node_settings
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.kinds import disk_tier
 
@@ -74,7 +74,8 @@ def run(
     before = signal.pthread_sigmask(signal.SIG_BLOCK, ENDS)  # first: Mooncake's threads must not take them either
     try:
         with told():
-            settings = storage_node_settings(read_config(kv_transfer_config), os.environ)
+            settings = settings_of(kv_transfer_config)
+            check_storage_node(settings)
             (_hold if settings.uses_local_store else _join)(settings, status_file)
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)  # what is started later could not be ended else

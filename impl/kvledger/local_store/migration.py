@@ -190,7 +190,7 @@ def _is_block(stored: StoredObject) -> bool:
         layout.file_name(stored.key)
     except ValueError:
         return False
-    return stored.has_default_tenant and not _is_self_test(stored)
+    return stored.tenant_id == DEFAULT_TENANT and not _is_self_test(stored)
 
 
 def _is_self_test(stored: StoredObject) -> bool:

@@ -36,10 +36,6 @@ class StoredObject:
     def tenant_id(self) -> str:
         return self.name.rpartition(b"\0")[0].decode(errors="replace") or DEFAULT_TENANT
 
-    @property
-    def has_default_tenant(self) -> bool:
-        return self.tenant_id == DEFAULT_TENANT
-
 
 @dataclass(frozen=True, slots=True, order=True)
 class Bucket:

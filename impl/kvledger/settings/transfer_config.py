@@ -11,7 +11,6 @@ from typing import Any
 from kvledger.errors import ConfigError, SetupError
 from kvledger.settings import NAME
 from kvledger.settings.config import EXTRA_CONFIG, Settings
-from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.loading import load_settings
 from kvledger.settings.secret_text import without_secrets
 
@@ -72,17 +71,6 @@ def settings_in(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
         remedy = 'write a JSON object without quotes around it, like {"cache_prefix": "a"}'
         raise ConfigError(EXTRA_CONFIG, without_secrets(str(extra)), remedy)
     return load_settings(extra, environ)
-
-
-def storage_node_settings(config: dict[str, Any], environ: Mapping[str, str]) -> Settings:
-    """The settings of `kvledger store`, which contributes memory in any `mode`.
-
-    Raises:
-        ConfigError: one of them cannot be used.
-    """
-    settings = settings_in(config, environ)
-    check_storage_node(settings)
-    return settings
 
 
 def check_transfer_config(config: Mapping[str, Any], vllm_version: str, *, loads: bool) -> list[str]:
