@@ -85,7 +85,7 @@ def by_default(side: str, size: int | None = None) -> Iterator[Deployment]:
             yield Deployment(
                 store.master_address,
                 store.metrics_port,
-                [store.pid, store.master_pid],
+                [store.info.pid, store.info.master_pid],
                 offline,
                 {"embedded_dir": folder},
             )

@@ -21,7 +21,7 @@ def run(driver: Driver) -> dict[str, Any]:
     with running_local_store(folder, SEGMENT_BYTES) as store:
         address = store.master_address
         driver.tell("store", f"a Mooncake store of {SEGMENT_BYTES >> 30} GiB runs on {address}")
-        kill = (lambda: os.kill(store.master_pid, signal.SIGKILL)) if plan.kill_master else None
+        kill = (lambda: os.kill(store.info.master_pid, signal.SIGKILL)) if plan.kill_master else None
         runs["cold"] = dataclasses.replace(driver, plan=plan).engine("cold", on_share=kill, store_address=address)
         if plan.kill_master:
             return report.summarize(plan, runs, None)

@@ -26,7 +26,9 @@ def local_store(memory_bytes: int = STORE_BYTES, **settings: Any) -> Iterator[De
         store = ensure_local_store(load_settings(values, os.environ))
         offline = partial(mock.patch.dict, os.environ, VLLM_HOST_IP="127.0.0.1", HF_HUB_OFFLINE="1")
         try:
-            yield Deployment(store.master_address, store.metrics_port, [store.pid, store.master_pid], offline, values)
+            yield Deployment(
+                store.master_address, store.metrics_port, [store.info.pid, store.info.master_pid], offline, values
+            )
         finally:
             store.stop()
 

@@ -84,7 +84,7 @@ def record(scenario: Scenario, target: Path, log: Path) -> dict[str, Any]:
 
         def hear(event: Event) -> None:
             if event["event"] == "finished" and event["count"] == scenario.kill_after:
-                os.kill(store.master_pid, signal.SIGKILL)
+                os.kill(store.info.master_pid, signal.SIGKILL)
 
         environment = {
             **plan.environment(),

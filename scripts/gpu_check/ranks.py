@@ -44,7 +44,9 @@ def running_store(device: torch.device) -> Iterator[LocalStore]:
     with tempfile.TemporaryDirectory() as folder, running_local_store(folder, STORE_BYTES[device.type]) as store:
         yield store
         with figure("mooncake", build=installed_distribution()) as facts:
-            loaded = {path for pid in (os.getpid(), store.pid, store.master_pid) for path in loaded_libraries(pid)}
+            loaded = {
+                path for pid in (os.getpid(), store.info.pid, store.info.master_pid) for path in loaded_libraries(pid)
+            }
             facts["libraries"] = sorted(str(path) for path in loaded if path.name.startswith(LIBRARIES))
 
 

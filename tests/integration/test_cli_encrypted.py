@@ -37,7 +37,7 @@ def local(start_store, tmp_path, monkeypatch):
 
 
 def test_engines_with_different_secrets_share_a_local_store_that_knows_of_none(local, tmp_path, caplog):
-    for pid in (local.pid, local.master_pid):
+    for pid in (local.info.pid, local.info.master_pid):
         for part in ("environ", "cmdline"):
             assert b"secret-0" not in Path(f"/proc/{pid}/{part}").read_bytes()
     caplog.set_level(logging.WARNING)

@@ -125,4 +125,4 @@ def test_the_local_store_stays_for_the_longest_time(tmp_path):
     wait_until(lambda: not getattr(show_local_store(settings), "users", None))
     second = ensure_local_store(settings)
     second.stop()
-    assert second.pid == first.pid
+    assert second.info.pid == first.info.pid

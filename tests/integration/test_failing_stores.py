@@ -90,7 +90,7 @@ class LocalWithDisk(RemoteWithDisk):
         return super().start_engine(around=on_embedded(self.path / "store", embedded_linger_s=0.0))
 
     def master_pid(self):
-        return self.store.master_pid
+        return self.store.info.master_pid
 
     def kill(self):
         os.kill(self.master_pid(), signal.SIGKILL)

@@ -131,13 +131,13 @@ def test_objects_that_a_late_write_has_changed_are_refused(tmp_path):
         stack.callback(reader.side.close)
         receive(pipe)
 
-        with frozen(store.pid):  # the master grants the space, but the bytes stay in the writer's queue
+        with frozen(store.info.pid):  # the master grants the space, but the bytes stay in the writer's queue
             pipe.send("put")
             wait_until(lambda: used_bytes(store.metrics_port) > len(BLOCKS) * BLOCK_BYTES)
             wait_until_sockets_are_full(writer)
             freeze(writer)
         time.sleep(PAUSE_S)
-        with frozen(store.pid):  # the writer revokes its put, and its queue is still full
+        with frozen(store.info.pid):  # the writer revokes its put, and its queue is still full
             os.kill(writer, signal.SIGCONT)
             receive(pipe)
             freeze(writer)

@@ -114,7 +114,7 @@ from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import ensure_local_store
 values = {{"embedded_dir": sys.argv[1], "embedded_linger_s": 0.0, "global_segment_size": {16 * MIB}}}
 store = ensure_local_store(load_settings(values, {{}}))
-print(store.pid, flush=True)
+print(store.info.pid, flush=True)
 sys.stdin.read()
 """
 
@@ -140,7 +140,7 @@ def test_objects_outlive_the_engine_that_stored_them_and_later_engines_find_the_
         first.release()
         assert not first.alive()  # as far as this attachment knows
         with ensured(settings_for(tmp_path)) as second:
-            assert second.pid == first.pid
+            assert second.info.pid == first.info.pid
             memory = ctypes.create_string_buffer(4)
             assert transfer(second, "get", "k", memory) == [4]
             assert memory.raw == b"kept"
@@ -148,9 +148,9 @@ def test_objects_outlive_the_engine_that_stored_them_and_later_engines_find_the_
 
 def test_the_store_ends_after_the_last_lease_and_leaves_nothing_but_its_log(tmp_path: Path) -> None:
     with ensured(settings_for(tmp_path)) as first, ensured(settings_for(tmp_path)) as second:
-        assert first.pid == second.pid
-        assert peer(first._connection) == (first.pid, os.geteuid())
-        exits = Exits(first.pid, first.master_pid)
+        assert first.info.pid == second.info.pid
+        assert peer(first._connection) == (first.info.pid, os.geteuid())
+        exits = Exits(first.info.pid, first.info.master_pid)
         first.release()
         assert second.alive()
         check_master(second.master_address, 5)
@@ -175,7 +175,7 @@ def test_the_store_survives_the_engine_that_started_it(tmp_path: Path) -> None:
     with EngineProcess(tmp_path) as starter:
         pid = starter.daemon()
         with ensured(settings_for(tmp_path)) as store:
-            assert store.pid == pid
+            assert store.info.pid == pid
             assert os.getsid(pid) not in (os.getsid(0), os.getsid(starter.pid))
             starter.kill()
             starter.wait(HANG_S)
@@ -185,7 +185,7 @@ def test_the_store_survives_the_engine_that_started_it(tmp_path: Path) -> None:
 
 def test_another_folder_is_another_store(tmp_path: Path) -> None:
     with ensured(settings_for(tmp_path / "a")) as one, ensured(settings_for(tmp_path / "b")) as other:
-        assert one.pid != other.pid
+        assert one.info.pid != other.info.pid
         assert transfer(one, "put", "k", ctypes.create_string_buffer(1)) == [0]
         assert list_keys(one.metrics_port) == ["k"]
         assert list_keys(other.metrics_port) == []
@@ -196,28 +196,28 @@ def test_sigterm_ends_it_at_once_and_the_next_engine_starts_a_new_one(tmp_path: 
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     request.addfinalizer(lambda: signal.pthread_sigmask(signal.SIG_SETMASK, before))
     with ensured(settings_for(tmp_path, linger_s=60)) as old:
-        exits = Exits(old.pid, old.master_pid)
-        os.kill(old.pid, signal.SIGTERM)
+        exits = Exits(old.info.pid, old.info.master_pid)
+        os.kill(old.info.pid, signal.SIGTERM)
         with ensured(settings_for(tmp_path)) as new:
-            assert new.pid != old.pid
+            assert new.info.pid != old.info.pid
             assert exits.wait(HANG_S)
             assert old.wait_ended(HANG_S)
             assert new.alive()  # the old one has not taken the new one's socket along
             with ensured(settings_for(tmp_path)) as again:
-                assert again.pid == new.pid
+                assert again.info.pid == new.info.pid
 
 
 @pytest.mark.parametrize("killed", ["master", "daemon"])
 def test_master_and_daemon_end_together_and_the_next_engine_starts_a_new_store(tmp_path: Path, killed: str) -> None:
     with ensured(settings_for(tmp_path, linger_s=60)) as old:
-        exits = Exits(old.master_pid)
-        os.kill(old.master_pid if killed == "master" else old.pid, signal.SIGKILL)
+        exits = Exits(old.info.master_pid)
+        os.kill(old.info.master_pid if killed == "master" else old.info.pid, signal.SIGKILL)
         assert exits.wait(HANG_S)
         assert old.wait_ended(HANG_S)
         if killed == "master":
             assert "mooncake_master ended by itself (status -9)" in (tmp_path / "daemon.log").read_text()
         with ensured(settings_for(tmp_path)) as new:
-            assert new.pid != old.pid
+            assert new.info.pid != old.info.pid
             assert list_keys(new.metrics_port) == []
 
 
@@ -228,7 +228,7 @@ def test_a_later_engine_gets_the_memory_that_it_asks_for_and_hears_what_it_canno
         checked = ensure_local_store(settings_for(tmp_path, segment_bytes=32 * MIB), role="check")
         assert (checked.segment_bytes, "less than the 33554432 asked for" in caplog.text) == (16 * MIB, True)
         later = ensure_local_store(settings_for(tmp_path, segment_bytes=32 * MIB))
-        assert (later.pid, later.segment_bytes) == (store.pid, 32 * MIB)
+        assert (later.info.pid, later.segment_bytes) == (store.info.pid, 32 * MIB)
         greedy = ensure_local_store(settings_for(tmp_path, segment_bytes=1 << 50))
         assert (greedy.segment_bytes, "cannot grow" in caplog.text) == (32 * MIB, True)
 
@@ -342,7 +342,7 @@ def test_a_start_that_hangs_is_ended(tmp_path, fake_mooncake, monkeypatch) -> No
 def test_a_daemon_that_does_not_answer_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with ensured(settings_for(tmp_path, linger_s=60)) as store:
         monkeypatch.setattr(attachment, "JOIN_TIMEOUT_S", 0.3)
-        with frozen(store.pid), pytest.raises(StoreError, match=rf"\b{store.pid}\b"):
+        with frozen(store.info.pid), pytest.raises(StoreError, match=rf"\b{store.info.pid}\b"):
             ensure_local_store(settings_for(tmp_path))
         assert store.alive()
 
@@ -392,7 +392,7 @@ JOIN = """
 import os
 from kvledger.settings.loading import load_settings
 from kvledger.local_store.attachment import ensure_local_store
-print(ensure_local_store(load_settings({"global_segment_size": "16MiB"}, os.environ)).pid, flush=True)
+print(ensure_local_store(load_settings({"global_segment_size": "16MiB"}, os.environ)).info.pid, flush=True)
 """
 
 EVERYWHERE = (
@@ -444,7 +444,7 @@ def test_on_another_network_the_same_folder_is_another_store(tmp_path: Path) -> 
     """Two containers with a network each, and one /tmp: the master of one is not there for the other."""
     script = NETWORK + LEASE.replace("sys.stdin.read()", "store.stop()")
     with ensured(settings_for(tmp_path, linger_s=60)) as store:
-        assert int(run_apart(script, str(tmp_path), apart=("--net",))) != store.pid
+        assert int(run_apart(script, str(tmp_path), apart=("--net",))) != store.info.pid
         assert store.alive()
 
 
@@ -514,7 +514,7 @@ def test_a_new_engine_keeps_the_store_alive_before_it_attaches(tmp_path: Path) -
         store.release()
         renew_linger(settings_for(tmp_path, linger_s=600))
         with ensured(settings_for(tmp_path)) as same:
-            assert same.pid == store.pid
+            assert same.info.pid == store.info.pid
             assert same.info.stays_s > 500
 
 
@@ -583,8 +583,8 @@ def test_growing_keeps_everything_and_a_smaller_store_begins_empty(tmp_path: Pat
 def test_the_helper_ends_what_it_started(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     with running_local_store(tmp_path, 16 * MIB) as store:
-        exits = Exits(store.pid, store.master_pid)
-        assert str(store.pid) in caplog.text
+        exits = Exits(store.info.pid, store.info.master_pid)
+        assert str(store.info.pid) in caplog.text
     assert exits.wait(HANG_S)
     with pytest.raises(StoreError, match="no answer from the master"):
         list_keys(store.metrics_port)

@@ -290,7 +290,9 @@ os._exit(0)  # Mooncake's exit handler would make up for the wait
 @pytest.mark.parametrize(("script", "given"), [(STOPPED, 0), (KILLED, 16 * MIB)], ids=["stopped", "killed"])
 def test_a_lost_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: Path, script: str, given: int) -> None:
     with running_local_store(tmp_path, 16 * MIB) as store:
-        ended = python("-c", CONNECT + script, store.master_address, str(given), str(store.master_pid), timeout_s=60)
+        ended = python(
+            "-c", CONNECT + script, store.master_address, str(given), str(store.info.master_pid), timeout_s=60
+        )
     assert (ended.returncode, ended.stdout.split("\n")[0]) == (0, "in time [-10001]"), ended.stderr
 
 

@@ -129,11 +129,11 @@ def test_the_embedded_store_is_killed(tmp_path):
         customer, attachment = Customer(engine), engine.connector._sides.attachment
         engine.store = attachment
         assert customer.hits()
-        first = attachment.pid
+        first = attachment.info.pid
         os.kill(first, signal.SIGKILL)
         assert attachment.wait_ended(RECOVERED_S)
         customer.hits_soon()
-        assert attachment.pid != first
+        assert attachment.info.pid != first
         engine.assert_right()
         attachment.stop()
 
@@ -149,7 +149,7 @@ def test_the_clients_of_an_ended_local_store_leave_no_memory_in_the_engine(tmp_p
         trim_heap()  # otherwise the next clients could use what earlier tests have freed
         before = anonymous_mib()
         for _ in range(2):
-            os.kill(attachment.pid, signal.SIGKILL)
+            os.kill(attachment.info.pid, signal.SIGKILL)
             assert attachment.wait_ended(RECOVERED_S)
             customer.hits_soon()
         # An old client is closed only after the new one has joined.

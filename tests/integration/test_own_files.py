@@ -53,7 +53,7 @@ def test_a_store_lives_beside_files_that_have_its_names(settings, tmp_path, put)
     before = [state_of(path) for path in (*mine, target)]
 
     crashing = ensure_local_store(settings)
-    os.kill(crashing.pid, signal.SIGKILL)
+    os.kill(crashing.info.pid, signal.SIGKILL)
     assert crashing.wait_ended(HANG_S)
     crashing.release()
     assert restart.recall(folder).segment_bytes == 16 << 20

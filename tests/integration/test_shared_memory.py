@@ -139,11 +139,11 @@ def equal(a, b, blocks=ALL):
 def test_a_save_and_a_hit_cross_no_socket(alone):
     writer, reader = alone(seed=1), alone(load_timeout_s=10)
     assert writer.move(Kind.STORE).result is Result.DONE
-    with frozen(writer.attachment.pid):  # only the daemon could send the bytes
+    with frozen(writer.attachment.info.pid):  # only the daemon could send the bytes
         assert reader.move(Kind.LOAD).result is Result.DONE
     assert equal(writer, reader)
     assert writer.shared_bytes("put") == reader.shared_bytes("get") == len(ALL) * (OBJECT_BYTES + 16)
-    connections = psutil.Process(writer.attachment.pid).net_connections("tcp")
+    connections = psutil.Process(writer.attachment.info.pid).net_connections("tcp")
     listening = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
     assert [one for one in connections if one.raddr and one.laddr.port in listening] == []
 
@@ -227,7 +227,7 @@ def test_only_an_object_that_has_changed_comes_over_tcp(local, monkeypatch, lost
 def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no_memory(alone, accident):
     writer, reader = alone(seed=1), alone()
     writer.move(Kind.STORE)
-    before = mapped("store") & mapped("store", writer.attachment.pid)  # earlier tests may have left other stores
+    before = mapped("store") & mapped("store", writer.attachment.info.pid)  # earlier tests may have left other stores
     assert before
     locate, once = reader.client.locate, threading.Lock()
 
@@ -235,7 +235,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
         found = locate(keys)
         if once.acquire(blocking=False):
             if accident == "killed":
-                os.kill(writer.attachment.pid, signal.SIGKILL)
+                os.kill(writer.attachment.info.pid, signal.SIGKILL)
                 wait_until(lambda: not writer.attachment.alive())
             else:
                 resize_local_store(writer.own, (16 if accident == "shrunk" else 48) << 20, may_empty=True)
@@ -249,7 +249,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
     else:
         wait_until(lambda: not mapped("store") & before)  # the writer is idle, and must let go all the same
     if accident == "shrunk":
-        assert not mapped("store", writer.attachment.pid) & before
+        assert not mapped("store", writer.attachment.info.pid) & before
 
     def works_again():
         reader.overwrite(ALL)
@@ -264,7 +264,7 @@ def test_an_accident_of_the_daemon_during_loads_costs_hits_at_most_and_leaves_no
 def test_a_put_to_a_frozen_daemon_keeps_its_staging_memory(alone, monkeypatch):
     monkeypatch.setattr("kvledger.local_store.shared_memory.PUT_TIMEOUT_S", 0.2)
     writer = alone(seed=1)
-    with frozen(writer.attachment.pid):
+    with frozen(writer.attachment.info.pid):
         assert writer.move(Kind.STORE, [1]).result is Result.INDETERMINATE
     assert writer.side.snapshot().quarantined_rows == 1
 
@@ -283,7 +283,7 @@ sys.stdin.read()
 
 
 def test_a_killed_rank_leaves_no_memory_in_the_daemon(alone, tmp_path):
-    daemon = alone().attachment.pid
+    daemon = alone().attachment.info.pid
     wait_until(lambda: len(mapped("staging", daemon)) == 1)
     with subprocess.Popen(
         [sys.executable, "-c", RANK, tmp_path], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -337,7 +337,7 @@ for user in (0, 65534):
 
 
 def test_the_daemon_takes_its_pages_before_the_first_put(alone):
-    daemon = psutil.Process(alone(global_segment_size="256MiB").attachment.pid)
+    daemon = psutil.Process(alone(global_segment_size="256MiB").attachment.info.pid)
     wait_until(lambda: daemon.memory_info().shared >= 256 << 20)
 
 
@@ -371,7 +371,7 @@ def test_a_rank_maps_the_store_in_huge_pages(alone):
     if ctypes.CDLL(None).madvise(ctypes.c_void_p(probe.address), probe.size, 25):  # MADV_COLLAPSE
         pytest.skip("this kernel makes no huge pages of shared memory")
     rank = alone(seed=1)
-    wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.attachment.pid}/status") >= 32 << 10)
+    wait_until(lambda: kilobytes("RssShmem", file=f"/proc/{rank.attachment.info.pid}/status") >= 32 << 10)
     assert (rank.move(Kind.STORE).result, rank.move(Kind.LOAD).result) == (Result.DONE, Result.DONE)
     assert kilobytes("ShmemPmdMapped", rank.shared._view.spans[0][1]) > 0
 

@@ -93,7 +93,7 @@ def test_show_tells_the_number_and_an_engine_that_wants_more_is_warned(three, tm
 
 
 def test_daemon_and_master_see_no_gpu(three: LocalStore) -> None:
-    for pid in (three.pid, three.master_pid):
+    for pid in (three.info.pid, three.info.master_pid):
         assert b"CUDA_VISIBLE_DEVICES=" in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     assert os.environ["CUDA_VISIBLE_DEVICES"] == "0"
 
@@ -102,7 +102,7 @@ def test_daemon_and_master_see_no_gpu(three: LocalStore) -> None:
 def test_no_process_is_left_and_the_next_store_has_all_owners(three: LocalStore, tmp_path: Path, end: str) -> None:
     assert len(processes_with(str(tmp_path), "environ")) == 2
     if end == "kill":
-        os.kill(three.pid, signal.SIGKILL)
+        os.kill(three.info.pid, signal.SIGKILL)
     else:
         assert kvledger("store", "stop").exit_code == 0
     assert three.wait_ended(HANG_S)

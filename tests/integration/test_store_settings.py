@@ -40,7 +40,7 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
     lease = start_store("service", disk_dir=str(tmp_path / "disk"), disk_size="1GiB")
     resize_local_store(load_settings({}, os.environ), 32 * MIB)
     for killed in ("pid", "master_pid"):
-        os.kill(getattr(lease, killed), signal.SIGKILL)
+        os.kill(getattr(lease.info, killed), signal.SIGKILL)
         assert lease.wait_ended(HANG_S)
         lease = start_store()
         assert lease.info.describe() == f"memory 32 MiB, disk 1 GiB in {tmp_path / 'disk'}"
@@ -50,7 +50,7 @@ def test_a_crashed_store_keeps_its_settings_whoever_restarts_it_until_it_is_stop
 
 def test_stop_also_forgets_the_settings_of_a_store_that_has_crashed(start_store, tmp_path):
     lease = start_store("service", disk_dir=str(tmp_path / "disk"))
-    os.kill(lease.pid, signal.SIGKILL)
+    os.kill(lease.info.pid, signal.SIGKILL)
     assert lease.wait_ended(HANG_S)
     store_command("stop")
     assert start_store().info.disk == ""

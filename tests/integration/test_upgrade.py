@@ -130,7 +130,7 @@ def test_a_running_local_store_serves_the_other_release(
     old = tmp_path_factory.mktemp("old")
     run_in_last_release(old, ENGINE_ON_A_LOCAL_STORE, tmp_path, repr(PROMPT), repr(settings))
     store = start_store()
-    daemons_code = Path(psutil.Process(store.pid).environ()["PYTHONPATH"].split(os.pathsep)[0])
+    daemons_code = Path(psutil.Process(store.info.pid).environ()["PYTHONPATH"].split(os.pathsep)[0])
     assert daemons_code.is_relative_to(old) == (daemon == "earlier"), "the other release has started the daemon"
 
     for inherits in (False, True):

@@ -85,16 +85,6 @@ class LocalStore:
         return self.info.metrics_port
 
     @property
-    def pid(self) -> int:
-        """The daemon's process id."""
-        return self.info.pid
-
-    @property
-    def master_pid(self) -> int:
-        """The master's process id."""
-        return self.info.master_pid
-
-    @property
     def segment_bytes(self) -> int:
         """The store's memory when this process attached, or grew the store."""
         return self.info.segment_bytes
@@ -442,6 +432,6 @@ def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
         "kvledger: local store at %s, %s, daemon pid %d, log %s",
         store.master_address,
         info.describe(),
-        store.pid,
+        store.info.pid,
         store.info.log or f"none ({store.directory} cannot be written)",
     )

@@ -62,7 +62,7 @@ def flood(served, hot):
 
 def kill_store_and_engine(variables):
     store = find_local_store(load_settings({}, variables))
-    for pid in {store.master_pid, store.pid, *store.info.users} - {os.getpid()}:
+    for pid in {store.info.master_pid, store.info.pid, *store.info.users} - {os.getpid()}:
         os.kill(pid, signal.SIGKILL)
     assert store.wait_ended(ANSWER_TIMEOUT_S)
 
