@@ -410,23 +410,20 @@ def mooncake(settings: Settings) -> Findings:
     """Is Mooncake here, and can it do what is asked of it?"""
     import_store()
     check_protocol(settings.protocol, installed_distribution())
-    _check_device(settings)
-    _check_integrity(settings)
+    if importlib.util.find_spec("torch"):
+        _check_transfers(settings)
     yield Finding(True, f"Mooncake loads: {' '.join(installed_distribution() or ('a custom build',))}")
     if doubt := check_mooncake(installed_version()):
         yield Finding(True, f"but {doubt}")
 
 
-def _check_device(settings: Settings) -> None:
-    if settings.asks_for_direct and importlib.util.find_spec("torch"):
+def _check_transfers(settings: Settings) -> None:
+    if settings.asks_for_direct:
         import torch
 
         if torch.cuda.is_available():
             check_direct("cuda", installed_distribution())
-
-
-def _check_integrity(settings: Settings) -> None:
-    if settings.integrity == "crc32c" and importlib.util.find_spec("torch"):
+    if settings.integrity == "crc32c":
         from kvledger.worker.memory.checksum import Crc32c
 
         Crc32c()

@@ -414,18 +414,14 @@ def differences(info: DaemonInfo, settings: Settings, role: Role = "engine") -> 
         yield f"the local store has the {info.inherited} of its first engine; to avoid that, run `kvledger store` first"
 
 
-def _with_engines_disk(info: DaemonInfo, settings: Settings) -> DaemonInfo:
-    """An engine's log must not name a disk tier that only other engines use."""
-    disk = _own_disk_dir(settings) or (info.disk if settings.inherit_disk_dir else "")
-    return dataclasses.replace(info, disk=disk, disk_bytes=settings.disk_size or 0, folders=())
-
-
 def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
     for line in differences(store.info, settings, role):
         logger.warning("kvledger: %s", line)
     info = store.info
     if role == "engine" and not info.ssd_tier:
-        info = _with_engines_disk(info, settings)
+        # An engine's log must not name a disk tier that only other engines use.
+        disk = _own_disk_dir(settings) or (info.disk if settings.inherit_disk_dir else "")
+        info = dataclasses.replace(info, disk=disk, disk_bytes=settings.disk_size or 0, folders=())
         if not info.disk and store.info.folders and settings.inherit_disk_dir:
             logger.info("kvledger: other engines have a disk tier, but this engine has none; to use it, set disk_dir")
     logger.info(

@@ -1,6 +1,5 @@
 """Starts and ends the local store's `mooncake_master`, which serves on loopback and dies with its parent."""
 
-import ctypes
 import signal
 import subprocess
 import time
@@ -10,6 +9,7 @@ from kvledger.local_store.ports import free_ports
 from kvledger.mooncake.host.addresses import master_answers
 from kvledger.mooncake.host.installed import master_binary
 from kvledger.runtime.clock import running_time
+from kvledger.runtime.syscalls import signal_at_parents_end
 from kvledger.runtime.times import (
     MASTER_END_TIMEOUT_S,
     MASTER_START_TIMEOUT_S,
@@ -38,7 +38,7 @@ def start_master(*flags: str) -> tuple["subprocess.Popen[bytes]", int, int]:
         master = subprocess.Popen(
             [*master_command(rpc_port, metrics_port), *flags, "--minloglevel=1"],  # else each eviction is logged
             stdin=subprocess.DEVNULL,
-            preexec_fn=_die_with_parent,  # noqa: PLW1509  no other Python thread runs at this point
+            preexec_fn=lambda: signal_at_parents_end(signal.SIGKILL),  # noqa: PLW1509  no other Python thread runs yet
         )
         if _await_master(master, rpc_port):
             return master, rpc_port, metrics_port
@@ -60,12 +60,6 @@ def master_command(rpc_port: int, metrics_port: int) -> list[str]:
         "--enable_metric_reporting=false",  # else a long line in the log every few seconds; /metrics stays
         *EVICTION_FLAGS,
     ]
-
-
-def _die_with_parent() -> None:
-    """In the child: be killed when the daemon dies in whatever way."""
-    pr_set_pdeathsig = 1
-    ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
 
 
 def _await_master(master: "subprocess.Popen[bytes]", rpc_port: int) -> bool:

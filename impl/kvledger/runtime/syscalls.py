@@ -17,6 +17,7 @@ _F_ADD_SEALS = 1033
 _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
 _SYS_PIDFD_OPEN = 434
 _MPOL_DEFAULT = 0
+_PR_SET_PDEATHSIG = 1
 
 _SYS_SET_MEMPOLICY = {"x86_64": 238, "aarch64": 237}
 
@@ -36,6 +37,11 @@ def seal_size(descriptor: int) -> None:
 def pidfd_open(pid: int) -> int:
     """A descriptor that becomes readable when the process ends. Needs Linux 5.3."""
     return _syscall(_SYS_PIDFD_OPEN, pid, 0)  # glibc has a function for this only since 2.36
+
+
+def signal_at_parents_end(number: int) -> None:
+    """This process gets the signal when its parent ends, in whatever way."""
+    _libc.prctl(_PR_SET_PDEATHSIG, number)
 
 
 def reset_memory_policy() -> None:

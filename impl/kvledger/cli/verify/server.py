@@ -3,7 +3,6 @@
 vLLM's parser reads the user's arguments first, so each spelling and a `--config` file work. Options that decide the KV stay.
 """
 
-import ctypes
 import functools
 import hmac
 import os
@@ -18,6 +17,7 @@ import msgspec
 from kvledger.cli import serve
 from kvledger.keys import fingerprint
 from kvledger.local_store.own_files import write_whole
+from kvledger.runtime.syscalls import signal_at_parents_end
 from kvledger.settings.place import decide_in
 
 MODULE = "kvledger.cli.verify.server"
@@ -27,7 +27,6 @@ PREFIX = "kvledger-verify-"
 RANKS_PATH = "/kvledger/ranks/"
 LIKELIEST = 10
 """The check compares the log probabilities of so many tokens at each position."""
-_SET_PARENT_DEATH_SIGNAL = 1
 
 _OPTIONS: dict[str, Any] = {
     # One plain HTTP server on loopback. The key comes from the environment.
@@ -136,7 +135,7 @@ def _adjust_and_tell(port: int, role_file: Path, options: Any) -> None:
 
 def _main(port: str, role_file: str, *arguments: str) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, [])  # the command blocks signals, and a child inherits that
-    ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGTERM)  # a killed command must not leave the GPUs taken
+    signal_at_parents_end(signal.SIGTERM)  # a killed command must not leave the GPUs taken
     serve.run_server(list(arguments), functools.partial(_adjust_and_tell, int(port), Path(role_file)))
 
 
