@@ -25,7 +25,7 @@ def cost(size: int) -> int:
 
 @dataclass(slots=True)
 class Usage:
-    """An earlier release neither reads nor changes the numbers at the end that it does not know."""
+    """The numbers in the file. New ones go at the end, so a shorter file reads as if they were 0."""
 
     given_limit: int
     """The last `disk_size` that somebody has set; 0 if nobody has."""
