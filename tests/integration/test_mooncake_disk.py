@@ -95,7 +95,7 @@ def test_an_engine_needs_no_setting_to_hit_what_a_killed_local_store_left_in_its
             return all(key.encode() in records for key in keys)
 
         wait_until(all_is_written, pause_s=0.1)
-    os.kill(first.pid, signal.SIGKILL)
+    os.kill(first.info.pid, signal.SIGKILL)
     assert first.wait_ended(HANG_S)
     second = start_local_store(enable_offload=False)
     assert second.info.ssd_tier
