@@ -62,7 +62,7 @@ def test_a_store_at_a_master_ends_first_and_refuses_more_memory_than_the_host_ha
     with store_service(
         log := tmp_path / "log", master_server_address=bare_master, global_segment_size="16MiB"
     ) as store:
-        assert oom_adjustment(store.info.pid) == 1000
+        assert oom_adjustment(store.pid) == 1000
     with store_service(
         log, master_server_address=bare_master, global_segment_size=2 * psutil.virtual_memory().total
     ) as store:

@@ -2,7 +2,6 @@
 
 import contextlib
 import ctypes
-import json
 import os
 import random
 import re
@@ -17,7 +16,6 @@ import pytest
 
 from kvledger.errors import ConfigError
 from kvledger.local_store.attachment import LocalStore, ensure_local_store, resize_local_store
-from kvledger.local_store.daemon_socket import read_answer, to_line
 from kvledger.mooncake.master_http import read_page
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import load_settings
@@ -116,13 +114,6 @@ def test_too_many_owners_are_refused_before_anything_starts(tmp_path: Path) -> N
         ensure_local_store(settings_for(tmp_path, 4)).stop()
     assert (caught.value.field, caught.value.value) == ("store_owners", 4)
     assert not list(tmp_path.iterdir())
-
-
-def test_the_answer_of_a_daemon_that_does_not_count_owners_is_understood(store: LocalStore) -> None:
-    earlier = json.loads(to_line(store.info))
-    del earlier["owners"]
-    info = read_answer(json.dumps(earlier).encode())
-    assert (info.master_address, info.owners) == (store.master_address, None)
 
 
 def test_the_store_command_gives_a_master_several_owners_that_see_no_gpu(store: LocalStore) -> None:
