@@ -2,6 +2,7 @@
 
 import dataclasses
 import os
+import threading
 
 import pytest
 
@@ -62,3 +63,19 @@ def test_a_storage_node_refuses_what_only_an_engine_can_use(command, variables, 
     result = kvledger(*command, MOONCAKE_MASTER="127.0.0.1:1", **variables)
     assert result.exit_code == 1
     assert remedy in " ".join(result.output.split())
+
+
+def test_resolving_the_settings_does_not_touch_a_disk_that_may_hang(start_store, tmp_path, monkeypatch):
+    disk = str(tmp_path / "disk")
+    store = start_store(disk_dir=disk, disk_size="1GiB")
+    settings, looked_at, lstat = load_settings({"disk_dir": disk}, {}), [], os.lstat
+
+    def noting(path, **options):
+        if threading.current_thread() is threading.main_thread():
+            looked_at.append(os.fspath(path))
+        return lstat(path, **options)
+
+    monkeypatch.setattr(os, "lstat", noting)
+    storage = store.storage(settings)
+    assert disk not in looked_at
+    assert (storage.disk_dir, storage.default_disk_size) == (disk, 1 << 30)

@@ -92,10 +92,7 @@ class LocalStore:
     def storage(self, settings: Settings, *, may_load: bool = True) -> Storage:
         """Where the KV lives for a process with these settings. Without its own `disk_dir`, it inherits the store's disk tier."""
         info = self.info
-        if settings.disk_dir is None:
-            is_same = settings.inherit_disk_dir
-        else:
-            is_same = folder_path(settings.disk_dir).resolve() == Path(info.disk)
+        is_same = settings.inherit_disk_dir if settings.disk_dir is None else _own_disk_dir(settings) == info.disk
         has_stores_tier = is_same and bool(info.disk) and not info.ssd_tier
         return Storage(
             settings=settings,
