@@ -5,7 +5,8 @@ Two engines of one tenant share objects exactly when everything that decides the
 fingerprint. Tokens are never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt,
 and an adapter's name and path; what lies behind these `identity/names.py` has mixed in.
 
-The default tenant's keys are *tenantless*. So are all keys of releases up to 0.8.0, which the other tenants therefore still read.
+The default tenant's keys are *tenantless*. So are all keys of releases up to 0.8.0, which a named tenant reads only with
+the setting `read_tenantless`.
 
 Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
 says which. The same tokens have the same hash in each group.
@@ -221,6 +222,8 @@ class KeySpace:
     """The format that this engine writes."""
     reads_old: bool = False
     """Whether lookups also find objects of format 1."""
+    reads_tenantless: bool = False
+    """Whether a named tenant's lookups also find tenantless keys: those of 0.8.0, and with them the default tenant's."""
     replicas: tuple[tuple[int, int], ...] = ()
     """Each group in which several shards, one after the other, have the same bytes; and how many shards do."""
     secrets: tuple[Secret, ...] = ()
@@ -266,7 +269,8 @@ class KeySpace:
         own = self._own_forms(shards)
         if not self.tenant:
             return own
-        tenantless = {Form(form.format + TENANTLESS, form.of): held for form, held in own.items()}
+        earlier = own if self.reads_tenantless else {}
+        tenantless = {Form(form.format + TENANTLESS, form.of): held for form, held in earlier.items()}
         # Format 1 is older than the keys with a tenant.
         return {form: held for form, held in own.items() if form.format != RETIRED or form == self.form} | tenantless
 

@@ -84,11 +84,12 @@ def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(te
     with tenants.client("a") as client:
         assert all(put_bytes(client, [key], bytes.fromhex(data)) == [0] for key, data in old["objects"].items())
     with fleet(tenants, tmp_path, "") as start:
-        from_memory = start(**facts, role="kv_consumer")
+        from_memory = start(**facts, role="kv_consumer", read_tenantless=True)
         assert serve_all(from_memory, [OLD_PROMPT]) == [HIT]
         empty_memory(from_memory)
 
     facts["disk_dir"] = str(extract("disk-2cf16f75", tmp_path / "disk"))
+    facts["read_tenantless"] = True
     with fleet(tenants, tmp_path, "") as start:
         default, a, b = (start(**facts | {"tenant_id": name}) for name in ("default", "a", "b"))
         assert serve_all(default, PROMPTS[2:3]) == [0]
@@ -116,7 +117,7 @@ def test_a_tenant_reads_only_the_tenantless_files_that_0_9_has_listed(store, tmp
     as_the_writers_machine(monkeypatch)
     disk, prompts = extract("earlier-71efb5e8", tmp_path / "disk"), [OLD_PROMPT, list(range(200, 217))]
     with fleet(store, tmp_path, "tenant, plain") as start:
-        assert serve_all(start(tenant_id="a", disk_dir=str(disk)), prompts) == [HIT, 0]
+        assert serve_all(start(tenant_id="a", disk_dir=str(disk), read_tenantless=True), prompts) == [HIT, 0]
         assert serve_all(start(disk_dir=str(disk)), prompts) == [HIT, HIT]
 
 

@@ -1,6 +1,7 @@
 """Keys: everything that decides the bytes is in the name, and names can be read back."""
 
 import re
+from dataclasses import replace
 from itertools import product
 from pathlib import PurePosixPath
 
@@ -292,13 +293,14 @@ def read_keys(space: KeySpace) -> list[str]:
 )
 def test_a_named_tenant_reads_its_own_keys_before_those_of_earlier_releases(writes, own, tenantless):
     """No release has written format 1 with a tag, so only an engine that is built to write it looks there."""
-    space = KeySpace(namespace="n", tenant=TAG, format=writes, reads_old=True)
+    space = KeySpace(namespace="n", tenant=TAG, format=writes, reads_old=True, reads_tenantless=True)
     expected = [f"kvl{number}@n{TAG}@r0@g0@68" for number in own] + [f"kvl{number}@n@r0@g0@68" for number in tenantless]
     assert read_keys(space) == expected
+    assert read_keys(replace(space, reads_tenantless=False)) == expected[: len(own)]
 
 
 def test_a_named_tenant_reads_tenantless_keys_of_each_tensor_parallel_size():
-    space = KeySpace(namespace="n", tenant=TAG, heads=Heads(2, 1))
+    space = KeySpace(namespace="n", tenant=TAG, heads=Heads(2, 1), reads_tenantless=True)
     found = [(*form.keys(space, [b"h"], shard=0, epoch=""), held) for form, held in space.forms(1).items()]
     assert found == [(f"kvl2@n{tag}@r0of{of}@g0@68", range(of)) for tag in (TAG, "") for of in (1, 2)]
 
@@ -306,7 +308,8 @@ def test_a_named_tenant_reads_tenantless_keys_of_each_tensor_parallel_size():
 def test_a_named_tenant_reads_tenantless_keys_under_both_secrets():
     spaces = [encrypted(material, tenant=tag) for tag in (TAG, "") for material in (SECOND, FIRST)]
     written = [space.object_key(shard=0, name=b"h") for space in spaces]
-    assert read_keys(encrypted(SECOND, FIRST, tenant=TAG)) == written
+    assert read_keys(encrypted(SECOND, FIRST, tenant=TAG, reads_tenantless=True)) == written
+    assert read_keys(encrypted(SECOND, FIRST, tenant=TAG)) == written[:2]
 
 
 def test_an_encrypted_key_shows_its_tenant_and_has_another_hash_for_each_tenant():

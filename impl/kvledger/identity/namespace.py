@@ -251,6 +251,7 @@ def build_keys(
         replicas=plan.group_replicas,
         format=_format(storage),
         reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
+        reads_tenantless=settings.read_tenantless,
         secrets=secrets,
     )
 

@@ -166,8 +166,17 @@ class Settings:
     tenant_id: str = setting(
         "default",
         config_values.tenant,
-        "The tenant that owns the engine's KV in the store and in the disk tier. With your own master, it needs "
+        "The tenant that owns the engine's KV in the store and in the disk tier. For a quota, your own master needs "
         "`--enable_multi_tenants`.",
+        group=Group.CLUSTER,
+        hits=Hits.KEPT,
+    )
+    read_tenantless: bool = setting(
+        False,
+        config_values.flag,
+        "Lets a named tenant load what kvledger 0.8.0 or earlier has stored, and save it again as its own. **The tenant "
+        "can then also load the default tenant's KV,** and what other tenants stored with those versions. Turn it on "
+        "only [for an upgrade](docs/reference/sharing.md#tenants).",
         group=Group.CLUSTER,
         hits=Hits.KEPT,
     )
