@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -166,7 +167,7 @@ def _daemon_environment() -> dict[str, str]:
     package_root = str(Path(__file__).resolve().parents[2])
     inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
     absolute = [os.path.abspath(part) for part in inherited]
-    own = {name: value for name, value in os.environ.items() if not name.upper().startswith("KVLEDGER_SECRET")}
+    own = {name: value for name, value in os.environ.items() if not re.search("KVLEDGER_.*SECRET", name.upper())}
     return {**UNCACHED_COPIES, **own, **NO_GPUS, "PYTHONPATH": os.pathsep.join([package_root, *absolute])}
 
 

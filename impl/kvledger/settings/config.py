@@ -17,6 +17,8 @@ from kvledger.settings.secret_text import shown_path
 
 EXTRA_CONFIG = "kv_connector_extra_config"
 FROM_FILE, FROM_VARIABLE = "file ", "environment variable "
+SECRET_SETTINGS = ("store_secret", "secret_file")
+"""These take the path of a secret's file. Somebody may give the secret itself, so their values are shown with care."""
 
 # The transports that some build of Mooncake's store has; the installed one is asked at start. Not among them: rpc_only,
 # which moves no bytes.
@@ -305,11 +307,20 @@ class Settings:
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
+    store_secret: str = setting(
+        config_values.AUTO,
+        config_values.store_secret,
+        "The file that contains [the secret](docs/guides/security.md) for encrypting and authenticating KV in the "
+        "store's memory. With `auto`, the local store creates its own secret, and an engine on your own master refuses "
+        "to start. With `off`, anyone who can reach the store can read and forge KV.",
+        group=Group.MAIN,
+        hits=Hits.KEPT,
+    )
     secret_file: str | None = setting(
         None,
         config_values.secret_path,
-        "The file that contains [the secret](docs/guides/security.md) for encrypting and authenticating stored KV. "
-        "Without a secret, anyone who can reach the store or the disk can read and forge KV.",
+        "The file that contains [a secret](docs/guides/security.md) for encrypting and authenticating KV in the disk "
+        "tier as well as in the store's memory. It overrides `store_secret`.",
         group=Group.MAIN,
         hits=Hits.KEPT,
     )
@@ -683,6 +694,12 @@ class Settings:
         return (self.master_server_address or "").rpartition(config_values.UPGRADE_WORD)[0] or None
 
     @property
+    def store_secret_file(self) -> str | None:
+        """The file that `store_secret` names, unless `secret_file` overrides it."""
+        is_word = self.store_secret in (config_values.AUTO, config_values.OFF)
+        return None if is_word or self.secret_file is not None else self.store_secret
+
+    @property
     def has_auto_size(self) -> bool:
         return self.global_segment_size == "auto"
 
@@ -741,9 +758,10 @@ class Settings:
 
     def _shown(self, name: str) -> str:
         """Name and value; without the password that a locator may carry."""
-        if name == "secret_file" and self.secret_file is not None:
-            return f"{name} = {shown_path(self.secret_file)!r}"
-        return f"{name} = {_PASSWORD.sub('…', repr(getattr(self, name)))}"
+        value = getattr(self, name)
+        if name in SECRET_SETTINGS and value not in (None, config_values.AUTO, config_values.OFF):
+            return f"{name} = {shown_path(value)!r}"
+        return f"{name} = {_PASSWORD.sub('…', repr(value))}"
 
 
 SPECS: Mapping[str, Declaration] = declarations_of(Settings)

@@ -17,7 +17,7 @@ from kvledger.settings.secret_text import MAKE_ONE, is_secret_itself
 
 P2P_HANDSHAKE = "P2PHANDSHAKE"
 UPGRADE_WORD = " to "
-AUTO = "auto"
+AUTO, OFF = "auto", "off"
 LOCATOR_SCHEMES = ("etcd", "k8s", "redis")
 ENDLESS = 10**9
 """A larger time or count means "never" or "no limit", and gets this value. The system's timers and C's integers can hold it."""
@@ -91,6 +91,18 @@ def secret_path(raw: object) -> object:
             f"Others may have seen the value, so {MAKE_ONE}"
         )
     return path
+
+
+def store_secret(raw: object) -> object:
+    """`auto`, `off`, or the path of a secret's file."""
+    word = str(raw).strip().lower()
+    if word == AUTO:
+        return AUTO
+    if _FLAGS.get(word) is False:  # YAML turns off into false
+        return OFF
+    if is_empty(raw) or word in _FLAGS:
+        raise UnusableError(f"name the secret's file, or use {AUTO!r} or {OFF!r}")
+    return secret_path(raw)
 
 
 def optional(parse: Parser) -> Parser:

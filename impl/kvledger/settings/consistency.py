@@ -72,6 +72,12 @@ def _check_transfers(settings: Settings) -> None:
             "direct transfers cannot encrypt KV, and secret_file is set; remove transfer_mode, or set it to 'staged'"
         )
         raise settings.refusal("transfer_mode", remedy)
+    if settings.store_secret_file is not None and settings.asks_for_direct:
+        remedy = (
+            "direct transfers cannot encrypt KV, and store_secret names a file; remove transfer_mode, or set "
+            "store_secret to 'off' if you trust everybody who can reach the store"
+        )
+        raise settings.refusal("transfer_mode", remedy)
     if settings.integrity == "crc32c" and settings.asks_for_direct:
         raise settings.refusal(
             "integrity",

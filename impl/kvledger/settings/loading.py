@@ -12,7 +12,7 @@ from typing import Any
 
 from kvledger.errors import ConfigError
 from kvledger.settings import config_values
-from kvledger.settings.config import EXTRA_CONFIG, FROM_FILE, FROM_VARIABLE, SPECS, Settings
+from kvledger.settings.config import EXTRA_CONFIG, FROM_FILE, FROM_VARIABLE, SECRET_SETTINGS, SPECS, Settings
 from kvledger.settings.consistency import NO_AUTO_SIZE, check_consistency
 from kvledger.settings.secret_text import HIDDEN
 
@@ -196,7 +196,7 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
     if name in SPECS:
         if shared and raw in _NOT_SET_ELSEWHERE.get(name, ()):
             return "for other programs this means: not set"
-        if name == "secret_file":  # null leaves what a weaker source says, and the parser refuses an empty text
+        if name in SECRET_SETTINGS:  # null leaves what a weaker source says, and the parser refuses an empty text
             return "it is empty" if raw is None else None
         return "it is empty" if config_values.is_empty(raw) and not SPECS[name].may_be_empty else None
     if name in _WITHOUT_EFFECT:
@@ -204,7 +204,7 @@ def _why_without_effect(name: str, raw: object, source: str) -> str | None:
     near = difflib.get_close_matches(str(name).lower(), SPECS, n=1, cutoff=_MISSPELT if shared else 0.6)
     if _begins_like_secret(str(name)):
         if shared and not re.search("fi|path", str(name).lower()):  # such a name may be another program's
-            return "kvledger has no setting of this name, and encrypts KV only with secret_file"
+            return "kvledger has no setting of this name, and takes a secret only from store_secret or secret_file"
         raise ConfigError(
             str(name), HIDDEN, "unknown setting; did you mean 'secret_file'? It takes a file's path", source
         )
@@ -224,5 +224,5 @@ def _parsed(name: str, raw: object, source: str) -> object:
     try:
         return SPECS[name].parse(raw)
     except config_values.UnusableError as error:
-        may_be_secret = name == "secret_file" and not config_values.is_empty(raw)
+        may_be_secret = name in SECRET_SETTINGS and not config_values.is_empty(raw)
         raise ConfigError(name, HIDDEN if may_be_secret else raw, str(error), source) from None

@@ -213,6 +213,33 @@ def test_an_empty_value_does_not_switch_encryption_off(tmp_path, empty):
         assert "remove the setting" in said
 
 
+@pytest.mark.parametrize("value", ["", " ", "on", "true"])
+def test_store_secret_is_never_guessed(tmp_path, value):
+    for said in refusals(tmp_path, "store_secret", value):
+        assert "name the secret's file, or use 'auto' or 'off'" in said
+
+
+@pytest.mark.parametrize(
+    ("given", "value", "file"),
+    [("off", "off", None), (False, "off", None), ("Auto", "auto", None), ("./off", "./off", "./off")],
+)
+def test_store_secret_is_a_word_or_a_path(given, value, file):
+    settings = load_settings({"store_secret": given}, {})
+    assert (settings.store_secret, settings.store_secret_file) == (value, file)
+    assert f"store_secret = {value!r} (kv_connector_extra_config)" in settings.describe()
+
+
+def test_secret_file_overrides_store_secret():
+    assert load_settings({"store_secret": "/a", "secret_file": "/b"}, {}).store_secret_file is None
+
+
+def test_direct_transfers_are_refused_with_the_file_of_store_secret():
+    direct = {"store_secret": "/a", "transfer_mode": "direct"}
+    with pytest.raises(ConfigError, match=r"transfer_mode.*set store_secret to 'off'"):
+        load_settings(direct, {})
+    assert not load_settings(direct | {"disk_dir": "/disk"}, {}).asks_for_direct
+
+
 def test_null_leaves_the_secret_of_a_weaker_source_and_is_logged():
     settings = load_settings({"secret_file": None}, {"KVLEDGER_SECRET_FILE": "/run/secret"})
     assert (settings.secret_file, len(settings.ignored)) == ("/run/secret", 1)
@@ -221,8 +248,9 @@ def test_null_leaves_the_secret_of_a_weaker_source_and_is_logged():
 @pytest.mark.parametrize(
     "value", [NEW.hex(), b64(NEW), url_safe(NEW), f"{NEW.hex()}\n{OLD.hex()}", "/" + b64(NEW)[1:-1], [NEW.hex()]]
 )
-def test_the_secret_in_the_place_of_its_path_is_refused_and_not_shown(tmp_path, value):
-    for said in refusals(tmp_path, "secret_file", value):
+@pytest.mark.parametrize("name", ["secret_file", "store_secret"])
+def test_the_secret_in_the_place_of_its_path_is_refused_and_not_shown(tmp_path, name, value):
+    for said in refusals(tmp_path, name, value):
         assert not shows_a_secret(said)
         assert b64(NEW)[1:12] not in said
 
@@ -252,7 +280,7 @@ def test_a_misspelt_name_is_refused_from_each_source_without_its_value(tmp_path,
 @pytest.mark.parametrize("name", ["secret", "secrets", "secret_key"])
 def test_a_shared_file_may_still_have_another_programs_secret(tmp_path, name):
     (line,) = load_settings({}, shared_file(tmp_path, {name: NEW.hex()})).ignored
-    assert "only with secret_file" in line
+    assert "only from store_secret or secret_file" in line
     assert not shows_a_secret(line)
     with pytest.raises(ConfigError, match="did you mean 'secret_file'"):
         load_settings({name: NEW.hex()}, {})
