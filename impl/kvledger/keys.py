@@ -106,12 +106,6 @@ def tag_in(namespace: str) -> str:
     return found[0] if (found := _TENANT_TAG.search(namespace)) else ""
 
 
-def is_tenantless(key: str) -> bool:
-    """Whether this key of kvledger names no tenant. The seed of the request logs belongs to all tenants, so it does not count."""
-    start, _, group, _ = key.rsplit("@", 3)
-    return not tag_in(start) and group != f"g{SEED_GROUP}"
-
-
 def mark(group: int) -> bytes:
     """What the name of a block has behind its hash, in a model with several groups."""
     return bytes([group])

@@ -28,7 +28,7 @@ from tests.unit.identity.engines import make_adapter
 pytestmark = [pytest.mark.long, pytest.mark.covers("impl/kvledger/keys.py", "impl/kvledger/identity/")]
 
 on_the_writers_vllm = until(32)
-FORMAT_1 = "b7d0c5a"
+FORMAT_1, TENANTLESS = "b7d0c5a", "2cf16f75"
 PROMPT = list(range(100, 117))
 HAD_WRONG_KV = {("a9fd6cd", "hybrid"), ("a9fd6cd", "more heads")}
 """That release took ranks with different KV for copies of each other, so these objects must miss."""
@@ -100,6 +100,8 @@ def hit_of(store, commit, name, **changes):
     """How many tokens today's engine loads for the prompt of a sample. The answer shows whether their KV is right."""
     written = sample(f"objects-{commit}")["engines"][name]
     settings = written["settings"] | changes
+    if commit == TENANTLESS and "tenant_id" in settings:
+        settings["read_tenantless"] = True
     if "secret_file" in settings:
         settings["secret_file"] = str(Path(settings["secret_file"]).resolve())
     prompt = list(range(100, 130)) if "hit" in written else PROMPT

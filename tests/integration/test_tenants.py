@@ -59,13 +59,20 @@ def test_no_tenant_hits_what_another_has_written_into_the_local_store_or_its_dis
             assert [serve_all(engine, PROMPTS[:3]) for engine in engines] == [[HIT] * 3] * 3
 
 
-def test_a_master_that_ignores_tenants_keeps_the_objects_of_named_tenants_apart(engines):
-    assert [serve_all(engines(tenant_id=name), PROMPTS[:1]) for name in ("a", "b", "default", "a")] == [
-        [0],
-        [0],
-        [0],
-        [HIT],
-    ]
+def test_a_master_that_ignores_tenants_keeps_the_objects_of_all_tenants_apart(engines):
+    hits = [serve_all(engines(tenant_id=name), PROMPTS[:1]) for name in ("default", "a", "b", "a")]
+    assert hits == [[0], [0], [0], [HIT]]
+
+
+def test_a_clean_up_of_the_disk_tier_opens_no_tenants_files(store, folder, tmp_path):
+    with fleet(store, tmp_path, "") as start:
+        default, named = (start(tenant_id=name, disk_dir=str(folder.root)) for name in ("default", "a"))
+        serve_all(default, PROMPTS[:1])
+        empty_memory(default)
+        for path in folder.root.glob("*/*"):
+            if path.is_file():
+                path.unlink()
+        assert [serve_all(engine, PROMPTS[:1]) for engine in (named, default)] == [[0], [HIT]]
 
 
 OLD_PROMPT = list(range(100, 117))
@@ -75,7 +82,7 @@ OLD_PROMPT = list(range(100, 117))
 @until(32)  # the release of vLLM is in the sample's keys
 @pytest.mark.deep
 @pytest.mark.parametrize("kind", ["plain", "compressed", "encrypted", "unchecked", "two ranks", "states"])
-def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(tenants, tmp_path, monkeypatch, kind):
+def test_a_tenant_hits_its_objects_and_files_of_0_8_only_on_request(tenants, tmp_path, monkeypatch, kind):
     as_the_writers_machine(monkeypatch)
     old = sample("objects-2cf16f75")
     facts = old["engines"][f"tenant, {kind}"]["settings"]
@@ -84,41 +91,37 @@ def test_a_tenant_hits_its_objects_and_files_of_0_8_and_no_new_ones_of_others(te
     with tenants.client("a") as client:
         assert all(put_bytes(client, [key], bytes.fromhex(data)) == [0] for key, data in old["objects"].items())
     with fleet(tenants, tmp_path, "") as start:
+        assert serve_all(start(**facts, role="kv_consumer"), [OLD_PROMPT]) == [0]
         from_memory = start(**facts, role="kv_consumer", read_tenantless=True)
         assert serve_all(from_memory, [OLD_PROMPT]) == [HIT]
         empty_memory(from_memory)
 
     facts["disk_dir"] = str(extract("disk-2cf16f75", tmp_path / "disk"))
-    facts["read_tenantless"] = True
     with fleet(tenants, tmp_path, "") as start:
-        default, a, b = (start(**facts | {"tenant_id": name}) for name in ("default", "a", "b"))
-        assert serve_all(default, PROMPTS[2:3]) == [0]
-        assert serve_all(a, [OLD_PROMPT, *PROMPTS[2:4]]) == [HIT, 0, 0]
-        assert serve_all(b, PROMPTS[2:4]) == [0, 0]
-        assert serve_all(default, PROMPTS[3:4]) == [0]
+        a, b = (start(**facts | {"tenant_id": name}, role="kv_consumer") for name in "ab")
+        assert [serve_all(engine, [OLD_PROMPT]) for engine in (a, b)] == [[0], [0]]
+        assert serve_all(start(**facts, read_tenantless=True), [OLD_PROMPT]) == [HIT]
 
-        # The changelog's command ends the sharing of the old files. What a tenant has hit, it has stored again.
-        result = command(tenants, "default", "keys", "--json", "--disk-dir", facts["disk_dir"])
-        listed = [row["namespace"] for row in json.loads(result.stdout)["namespaces"]]
-        (shared,) = [name for name in listed if any(other.startswith(f"{name}-t") for other in listed)]
-        result = command(tenants, "default", "clear", shared, "--force", "--yes", "--disk-dir", facts["disk_dir"])
-        assert result.exit_code == 0, result.output
-        assert serve_all(b, [OLD_PROMPT]) == [0]
+        # What the tenant has hit, it has stored again under its own keys.
         if "windows" not in facts:
-            assert serve_all(a, [OLD_PROMPT]) == [HIT]
-        for engine in (default, a, b):  # the other tests of this store expect empty tenants
+            assert serve_all(start(**facts), [OLD_PROMPT]) == [HIT]
+        assert serve_all(start(**facts | {"tenant_id": "b"}), [OLD_PROMPT]) == [0]
+        for engine in (a, b):  # the other tests of this store expect empty tenants
             engine.clients["rank0"]._inner.remove_by_prefix("kvl", force=True)
 
 
 @until(32)
 @pytest.mark.long
-def test_a_tenant_reads_only_the_tenantless_files_that_0_9_has_listed(store, tmp_path, monkeypatch):
+def test_the_list_of_0_9_opens_nothing_and_stays_for_engines_of_that_release(store, tmp_path, monkeypatch):
     """After the files of 0.8.0, the default tenant has stored a second prompt with 0.9.0."""
     as_the_writers_machine(monkeypatch)
     disk, prompts = extract("earlier-71efb5e8", tmp_path / "disk"), [OLD_PROMPT, list(range(200, 217))]
+    (listing,) = disk.glob("*/earlier")
+    before = listing.read_bytes()
     with fleet(store, tmp_path, "tenant, plain") as start:
-        assert serve_all(start(tenant_id="a", disk_dir=str(disk), read_tenantless=True), prompts) == [HIT, 0]
+        assert serve_all(start(tenant_id="c", disk_dir=str(disk)), prompts) == [0, 0]
         assert serve_all(start(disk_dir=str(disk)), prompts) == [HIT, HIT]
+    assert listing.read_bytes() == before
 
 
 # -- figures -------------------------------------------------------------------
@@ -226,6 +229,10 @@ def test_keys_and_clear_of_a_tenant_leave_the_other_tenants_of_a_local_store_alo
         assert listed("a") == {}
         assert before - keys_in(folder) == {key for key in before if tenant_tag("a") in key}
         assert [serve_all(engine, PROMPTS[:1]) for engine in engines.values()] == [[HIT], [0], [HIT]]
+
+        upgrading = {"KVLEDGER_TENANT_ID": "a", "KVLEDGER_READ_TENANTLESS": "true"}
+        assert kvledger("clear", namespace, "--yes", "--force", **upgrading).exit_code == 0
+        assert listed("default") == {namespace + tenant_tag("b"): (4, 4)}
 
 
 def test_keys_fails_while_engines_also_load_from_an_old_store(tenants, store):

@@ -20,7 +20,6 @@ from kvledger.keys import (
     fingerprint,
     group_in,
     is_note,
-    is_tenantless,
     log_seed_key,
     mark,
     parse_key,
@@ -270,17 +269,6 @@ def test_only_a_named_tenant_has_its_fingerprint_behind_the_epoch(tenant_id, tag
 )
 def test_a_tag_is_a_whole_fingerprint_at_the_end_of_a_namespace(namespace, tag):
     assert tag_in(namespace) == tag
-
-
-@pytest.mark.parametrize("prefix", ["", "p@", "team@prod@", f"p{TAG}@"])
-@pytest.mark.parametrize("group", [0, 1000])
-def test_a_block_or_a_note_is_tenantless_if_its_namespace_has_no_tag(prefix, group):
-    assert is_tenantless(f"kvl2@{prefix}n.e@r0@g{group}@68")
-    assert not is_tenantless(f"kvl2@{prefix}n.e{TAG}@r0@g{group}@68")
-
-
-def test_the_seed_that_all_tenants_share_is_not_tenantless():
-    assert not is_tenantless("kvl2@records@r0@g1005@03abc" + "0" * 59)
 
 
 def read_keys(space: KeySpace) -> list[str]:

@@ -26,7 +26,6 @@ from kvledger.cli.probe import probe
 from kvledger.cli.secret import secret
 from kvledger.cli.store import store as store_commands
 from kvledger.errors import KvledgerError, StoreError
-from kvledger.keys import tenant_tag
 from kvledger.mooncake.host import addresses
 
 # Typer's rich help keeps the line breaks of docstrings, and shows a type behind each flag. Its plain help does neither.
@@ -233,7 +232,7 @@ def keys(
                 memory = masters.listing(masters.find(stack, settings, master_http), master_http)
         files.scan()
         found = files.sizes.keys() | (memory.keys if memory else set())
-        spaces, others = stored.by_namespace(found, tenant_tag(settings.tenant_id))
+        spaces, others = stored.by_namespace(found, stored.tags_read_by(settings))
         gaps = list(unlisted.gaps(settings, memory, files))
         rows = [_described(space, sample, memory, files) for _, space in sorted(spaces.items())]
         served = _models(engine or [])

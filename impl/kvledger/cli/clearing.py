@@ -14,7 +14,7 @@ import typer
 from kvledger.cli import masters, stored, stored_files
 from kvledger.cli.common import console, error_console
 from kvledger.errors import StoreError
-from kvledger.keys import tag_in, tenant_tag
+from kvledger.keys import tag_in
 from kvledger.local_store import known_disk_tiers
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.client import StoreClient
@@ -40,9 +40,8 @@ class Choices:
 
 def clear(namespace: str, given: Settings, choices: Choices) -> None:
     """With `force` this lists no keys, so it also works where the master's HTTP port is closed."""
-    tag = tenant_tag(given.tenant_id)
-    namespace = namespace.removesuffix(tag)
-    prefixes = stored.key_prefixes(namespace, masters.tags_in_memory(given))
+    tags = stored.tags_read_by(given)
+    namespace = namespace.removesuffix(tags[0])
     failures: list[StoreError] = []
     removed = 0
     with contextlib.ExitStack() as stack:
@@ -52,7 +51,7 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
         stores, listings = _reach(stack, given, choices, files, failures)
         _mind_other_tenants(stack, namespace, given, stores)
         is_blind = any(listing.is_blind for listing in listings)
-        wanted = set() if choices.force or is_blind else _listed(namespace, tag, listings, files, failures)
+        wanted = set() if choices.force or is_blind else _listed(namespace, tags, listings, files, failures)
         if not choices.yes:
             what = f"{len(wanted) or 'all'} objects of {namespace}" + (", also those in use" if choices.force else "")
             typer.confirm(f"remove {what}?", abort=True)
@@ -60,6 +59,7 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
             removed_files = files.remove(namespace)
             for storage in stores:
                 with masters.noting_failure(files, failures), masters.client(storage, transfers=False) as client:
+                    prefixes = _prefixes(namespace, tags, storage)
                     listing = next((one for one in listings if one.storage is storage), None)
                     if listing is not None and is_blind:
                         removed += _clear_unlisted(client, prefixes, listing, choices)
@@ -105,6 +105,12 @@ def _mind_other_tenants(stack: contextlib.ExitStack, namespace: str, given: Sett
             stack.callback(error_console.print, f"not final: {others}", style="yellow")
 
 
+def _prefixes(namespace: str, tags: Sequence[str], storage: Storage) -> tuple[str, ...]:
+    """On a master with tenants, the tenantless keys that a tenant's client reaches are its own, from 0.8.0 or earlier."""
+    has_tenants = "" not in tags and masters.tenants_if_told(storage) is not None
+    return stored.key_prefixes(namespace, [*tags, ""] if has_tenants else tags)
+
+
 def _clear_listed(client: StoreClient, prefixes: Sequence[str], count: int, choices: Choices) -> int:
     return stored.remove_until(
         client, prefixes, lambda removed: removed >= count, choices.timeout_s, force=choices.force
@@ -142,11 +148,15 @@ def _reach(
 
 
 def _listed(
-    namespace: str, tag: str, listings: list[masters.Listing], files: stored_files.Files, failures: list[StoreError]
+    namespace: str,
+    tags: Sequence[str],
+    listings: list[masters.Listing],
+    files: stored_files.Files,
+    failures: list[StoreError],
 ) -> set[str]:
     """The namespace's keys in all stores and disk tiers."""
     files.scan()
-    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)), tag)
+    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)), tags)
     if namespace not in spaces:
         masters.end_if_failed(failures)
         raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")

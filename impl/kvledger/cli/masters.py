@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping
 import typer
 
 from kvledger.cli.common import error_console
-from kvledger.cli.stored import connected
+from kvledger.cli.stored import connected, tags_read_by
 from kvledger.cli.stored_files import Files
 from kvledger.errors import StoreError
-from kvledger.keys import DEFAULT_TENANT, tag_in, tenant_tag
+from kvledger.keys import DEFAULT_TENANT, tag_in
 from kvledger.local_store.attachment import find_local_store, show_local_store
 from kvledger.mooncake.host.addresses import split_address
 from kvledger.mooncake.host.memory import readable
@@ -81,15 +81,9 @@ def listing(storage: Storage, master_http: str | None) -> Listing:
         return Listing(storage, host, port, set(list_keys(port, host=host)), tenants_if_told(storage))
     if (tenants := read_tenants(join_address(host, port))) is not None:
         return Listing(storage, host, port, set(), tenants)
-    tags = tags_in_memory(storage.settings)
+    tags = tags_read_by(storage.settings)
     keys = {key for key in list_keys(port, host=host) if tag_in(key.rsplit("@", 3)[0]) in tags}
     return Listing(storage, host, port, keys)
-
-
-def tags_in_memory(given: Settings) -> list[str]:
-    """The `tenant_tag` of each kind of key that the tenant's engines load from the store's memory (`local_store/rejoin.py`)."""
-    tag = tenant_tag(given.tenant_id)
-    return [tag] if tag and given.uses_local_store and show_local_store(given) else [tag, ""]
 
 
 def tenants_if_told(storage: Storage) -> Mapping[str, Tenant] | None:

@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key, tag_in
+from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key, tag_in, tenant_tag
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.runtime.clock import running_time
+from kvledger.settings.config import Settings
 from kvledger.settings.storage import ClientSettings
 
 CLEAR_PAUSE_S = 1.0
@@ -56,13 +57,19 @@ class Namespace:
         )
 
 
-def by_namespace(keys: Iterable[str], tag: str = "") -> tuple[dict[str, Namespace], int]:
+def tags_read_by(settings: Settings) -> tuple[str, ...]:
+    """The `tenant_tag` of each kind of key that engines with these settings load. Their own comes first."""
+    tag = tenant_tag(settings.tenant_id)
+    return (tag, "") if tag and settings.read_tenantless else (tag,)
+
+
+def by_namespace(keys: Iterable[str], tags: Sequence[str] = ("",)) -> tuple[dict[str, Namespace], int]:
     """Namespaces by name (with the epoch, if there is one), and the number of other keys.
 
-    With a `tenant_tag`, a namespace has that tenant's keys and the tenantless keys. Without, each tenant has its own namespaces.
+    A named tenant sees the keys with its `tags` as one namespace. The default tenant sees each tenant's own namespaces.
     """
     found: dict[str, Namespace] = {}
-    others = 0
+    tag, others = tags[0], 0
     for key in keys:
         try:
             parsed = parse_key(key)
@@ -73,7 +80,7 @@ def by_namespace(keys: Iterable[str], tag: str = "") -> tuple[dict[str, Namespac
             continue
         if parsed.group == SEED_GROUP:  # kvledger's, but of no namespace
             continue
-        if tag and tag_in(parsed.namespace) not in ("", tag):
+        if tag and tag_in(parsed.namespace) not in tags:
             others += 1
             continue
         name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace.removesuffix(tag)) if part)

@@ -5,9 +5,9 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from kvledger.cli.stored import key_prefixes
+from kvledger.cli.stored import key_prefixes, tags_read_by
 from kvledger.errors import ConfigError
-from kvledger.keys import CHECKED, FORMATS, tenant_tag
+from kvledger.keys import CHECKED, FORMATS
 from kvledger.local_store import known_disk_tiers, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
@@ -17,7 +17,6 @@ from kvledger.settings.config import Settings
 from kvledger.settings.paths import folder_path
 from kvledger.settings.storage import Storage
 from kvledger.tiers.disk.layout import TOP
-from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Rows, Tier
 from kvledger.tiers.kinds import tiers_of
@@ -44,7 +43,7 @@ def find(
         with _told(tier):
             tier.open()
     roots += [root for root in known if root not in missing]
-    return Files(distinct(roots), missing, others, settings.tenant_id)
+    return Files(distinct(roots), missing, others, settings)
 
 
 def _join(storage: Storage) -> MooncakeClient:
@@ -96,10 +95,12 @@ def inherited_disk_dir(settings: Settings) -> str | None:
 class Files:
     """The objects in these disk tiers, with those that still wait for their migration. Each method may raise ConfigError."""
 
-    def __init__(self, roots: Sequence[Path], missing: Sequence[Path], others: Sequence[Tier], tenant_id: str) -> None:
-        self._tenant_id = tenant_id
-        self._tags = tenant_tag(tenant_id), ""
-        self.disk_tiers = [as_seen_by(tenant_id, DiskTier(root)) for root in roots]
+    def __init__(
+        self, roots: Sequence[Path], missing: Sequence[Path], others: Sequence[Tier], settings: Settings
+    ) -> None:
+        self._tenant_id = settings.tenant_id
+        self._tags = tags_read_by(settings)
+        self.disk_tiers = [DiskTier(root) for root in roots]
         self.tiers = [*self.disk_tiers, *others]
         for disk in self.disk_tiers:  # `open` would make the folder
             disk.is_writable = not disk.is_read_only()
@@ -158,11 +159,12 @@ class Files:
         removed = 0
         for tier in self.writable:
             with _told(tier):
-                if isinstance(tier, DiskTier):
-                    removed += migration.remove_old_objects(tier.root, prefixes, self._tenant_id)
+                if isinstance(
+                    tier, DiskTier
+                ):  # a bucket names its objects' tenant, so tenantless keys there are the tenant's own
+                    in_buckets = key_prefixes(namespace, [*self._tags, ""])
+                    removed += migration.remove_old_objects(tier.root, in_buckets, self._tenant_id)
                 removed += sum(tier.clear(prefix) for prefix in prefixes)
-                if isinstance(tier, DiskTier):
-                    tier.unlist_absent_files()
         return removed
 
     def staying(self, namespace: str) -> dict[str, set[str]]:

@@ -6,10 +6,7 @@ from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_metrics import Tenant, read_tenants
 from kvledger.settings.storage import Storage
 
-_IGNORED = (
-    "the master ignores tenant_id, so this tenant has no quota, and can load what the default tenant has in memory. "
-    "Start the master with --enable_multi_tenants, or set a cache_prefix"
-)
+_IGNORED = "the master ignores tenant_id, so this tenant has no quota. For quotas, start it with --enable_multi_tenants"
 
 
 def warning(storage: Storage) -> str:

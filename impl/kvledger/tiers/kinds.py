@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 from kvledger.settings.paths import folder_path
 from kvledger.settings.storage import Storage
-from kvledger.tiers.disk.tenants import as_seen_by
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Tier
 from kvledger.tiers.old_store import Join, OldStore
@@ -19,7 +18,7 @@ def disk_tier(storage: Storage) -> DiskTier | None:
 
 KINDS: list[Callable[[Storage, Join], Tier | None]] = [
     lambda storage, join: OldStore(storage.old_store(), join) if storage.old_master else None,
-    lambda storage, _: as_seen_by(storage.settings.tenant_id, disk) if (disk := disk_tier(storage)) else None,
+    lambda storage, _: disk_tier(storage),
 ]
 """Each makes its tier without waiting, if the process has such a tier. A lookup asks the tiers in this order."""
 

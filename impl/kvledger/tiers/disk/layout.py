@@ -4,7 +4,6 @@
         00/ … ff/     the objects; the CRC-32 of the key chooses the subfolder
         new/          files that are being written
         prefixes/     the text of each `cache_prefix`, under its digest
-        earlier       which tenantless files are of earlier releases (`earlier.py`)
         usage         the limit and the counters (`usage.py`)
         *.lock        see `DiskTier.clearing`
 
@@ -19,7 +18,7 @@ from functools import lru_cache
 from pathlib import Path
 
 TOP = "kvledger-files-1"
-NEW, PREFIXES, EARLIER = "new", "prefixes", "earlier"
+NEW, PREFIXES = "new", "prefixes"
 SUBFOLDERS = 256
 _OBJECT = re.compile(r"(kvl\d+)@(?:([0-9a-f]{32})@)?([\w.-]+@r\d+(?:of\d+)?@g\d+@[0-9a-f]+)", re.ASCII)
 

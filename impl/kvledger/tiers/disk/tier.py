@@ -17,13 +17,12 @@ from functools import cached_property
 from pathlib import Path
 
 from kvledger.errors import ConfigError
-from kvledger.keys import is_tenantless
 from kvledger.runtime.clock import real_time
-from kvledger.tiers.disk import earlier, layout, place
+from kvledger.tiers.disk import layout, place
 from kvledger.tiers.disk.access import Access
 from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.tiers.disk.distance import Call, Distance, Helpers
-from kvledger.tiers.disk.layout import EARLIER, NEW, PREFIXES, SUBFOLDERS, TOP
+from kvledger.tiers.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
 from kvledger.tiers.disk.limit import Limit
 from kvledger.tiers.disk.locks import locked
 from kvledger.tiers.disk.read_loop import read_files
@@ -221,37 +220,9 @@ class DiskTier(Tier):
         """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
         there = self.distance.each(lambda one: self.size(one.key) == one.size and self.touch(one.key), objects)
         new = [one for one, is_there in zip(objects, there, strict=True) if not is_there]
-        if any(is_tenantless(one.key) for one in new):
-            self._list_earlier_files()
         if new:
             self.write_all(new, durable=durable)
         return new
-
-    def _list_earlier_files(self) -> None:
-        """Write the list of `earlier.py`, unless it exists. The default tenant does this before its first file."""
-        path = f"{self._top}/{EARLIER}"
-        if os.access(path, os.F_OK):
-            return
-        self._make_folders()
-        digests = self._tenantless_files()
-        if not os.access(path, os.F_OK):  # otherwise another writer was faster, and `digests` may have its new files
-            self._publish_earlier(digests)
-
-    def _tenantless_files(self) -> earlier.Digests:
-        def in_subfolder(subfolder: int) -> earlier.Digests:
-            with contextlib.suppress(PermissionError):  # such a subfolder must not stop all writes
-                names = [file.name for file in layout.files_in(self._top, subfolder)]
-                return earlier.Digests.of(filter(is_tenantless, names))
-            return earlier.Digests.of(())
-
-        return earlier.Digests.union(self.distance.each(in_subfolder, range(SUBFOLDERS)))
-
-    def _publish_earlier(self, digests: earlier.Digests) -> None:
-        path, data = f"{self._top}/{EARLIER}", bytearray(digests.to_bytes())
-        if data:
-            self._publish(path, memoryview(data), len(data), durable=True)
-        else:  # an empty file is whole at once
-            os.close(self._access.open_or_create(path, os.O_RDWR | os.O_TRUNC))
 
     def write_all(self, files: Sequence[Stored], *, durable: bool = False) -> None:
         """Each file appears whole or not at all. The files share the calls for their room.
@@ -357,27 +328,16 @@ class DiskTier(Tier):
 
     def clear(self, prefix: str) -> int:
         """Remove the objects whose keys begin with `prefix`, and return their number. Call this within `clearing`."""
-        return self._clear(lambda key: key.startswith(prefix))
-
-    def _clear(self, is_chosen: Callable[[str], bool]) -> int:
         prefixes: dict[str, str] = {}
         removed = 0
         for subfolder in range(SUBFOLDERS):
             files = layout.files_in(self._top, subfolder)
-            paths = [file.path for file in files if is_chosen(layout.key_of(file.name, self._top, prefixes))]
+            paths = [file.path for file in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
             self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
             if paths:
                 self._limit.correct([subfolder])
             removed += len(paths)
         return removed
-
-    def unlist_absent_files(self) -> None:
-        """Take cleared and evicted files off the list of `earlier.py`. Call this within `clearing`.
-
-        A later file with such a name is then the default tenant's alone.
-        """
-        if listed := earlier.read(self._top):
-            self._publish_earlier(listed & self._tenantless_files())
 
     @contextmanager
     def clearing(self) -> Iterator[bool]:

@@ -50,6 +50,14 @@ def test_a_new_cache_prefix_gets_room_after_another_program_has_taken_the_last_b
     assert disk_check.examine(folder.root).problem == ""
 
 
+def test_the_first_write_into_an_earlier_releases_tier_gets_room_on_a_full_file_system(folder):
+    write(folder, range(FILES // 2))
+    with pytest.raises(OSError, match="No space"):
+        (folder.root / "other").write_bytes(bytes(VOLUME))
+    new = [Stored("kvl2@new@r0@g0@00", memoryview(bytes(4000)), 4000)]
+    assert opened(folder.root).write_new(new) == new
+
+
 def test_a_file_system_that_shows_deletions_late_does_not_lose_all_files(folder, monkeypatch):
     old = write(folder, range(FILES // 2))
     real = os.statvfs(folder.root)
