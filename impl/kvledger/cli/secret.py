@@ -1,36 +1,70 @@
-"""`kvledger secret`: makes and changes the file that `secret_file` names. The commands print fingerprints, never a secret."""
+"""`kvledger secret`: makes and changes secrets. The commands print fingerprints, never a secret."""
 
 import contextlib
 import fcntl
+import functools
 import os
 import secrets
 import shlex
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Annotated, BinaryIO
+from typing import Annotated, BinaryIO, NamedTuple
 
 import typer
 
-from kvledger.cli.common import Commands, console, told
+from kvledger.cli.common import DEFAULT, Commands, TransferConfig, console, settings_of, told
 from kvledger.errors import KvledgerError
+from kvledger.local_store.attachment import own_secret
 from kvledger.secret import SECRET_BYTES, Secret
 from kvledger.settings.secret_file import permission_warnings, read_materials
-from kvledger.settings.secret_text import BadSecretError, shown_path
+from kvledger.settings.secret_text import BadSecretError, content_of, shown_path
 
 secret = Commands(
-    help="Manage the secret that encrypts stored KV (secret_file).",
+    help="Manage the secret that encrypts stored KV.",
     no_args_is_help=True,
 )
-File = Annotated[
-    str, typer.Argument(metavar="FILE", help="The path of the secret file, as in the secret_file setting.")
+NewFile = Annotated[
+    str, typer.Argument(metavar="FILE", help="The path of the secret file, for store_secret or secret_file.")
 ]
-_SPREAD = "copy the file to every host, and restart the engines one after the other"
+File = Annotated[
+    str | None,
+    typer.Argument(
+        metavar="FILE",
+        help="The path of the secret file. The default is the secret that an engine would use here, which may be the "
+        "local store's own.",
+        show_default=False,
+    ),
+]
+_RESTART = "restart the engines one after the other"
+
+
+class _Kept(NamedTuple):
+    """A secret that a command shows or changes."""
+
+    materials: list[bytes]
+    replace: Callable[[list[bytes]], object]
+    file: str | None
+    """None for the local store's own secret."""
+
+    @property
+    def spread(self) -> str:
+        return _RESTART if self.file is None else f"copy the file to every host, and {_RESTART}"
+
+    @property
+    def retire_command(self) -> str:
+        return "kvledger secret retire" + (
+            "" if self.file is None else f" {shlex.quote(os.path.expanduser(self.file))}"
+        )
+
+    @property
+    def rest_of_rotation(self) -> str:
+        return f"{self.spread}. When kvledger_old_secret_blocks_total has stopped growing, run `{self.retire_command}`"
 
 
 @secret.command()
-def new(file: File) -> None:
+def new(file: NewFile) -> None:
     """Create a secret file that only you can read.
 
     An existing file is never overwritten.
@@ -41,72 +75,87 @@ def new(file: File) -> None:
     with _explained(file):
         path = Path(os.path.abspath(os.path.expanduser(file)))
         _create(path, materials)
-    _say(file, materials, f"start each engine with KVLEDGER_SECRET_FILE={shlex.quote(str(path))}")
+    _say(file, materials, f"start each engine with KVLEDGER_STORE_SECRET={shlex.quote(str(path))}")
+    console.print(f"to encrypt the disk tier as well, use KVLEDGER_SECRET_FILE={shlex.quote(str(path))} instead")
     console.print("engines on other hosts need a copy of this file")
 
 
 @secret.command()
-def rotate(file: File) -> None:
+def rotate(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """Start a rotation by adding a new secret.
 
     The previous secret stays in the file, so that engines can still read the objects that were encrypted with it.
 
     The exit code is 1 if the file still has an old secret or cannot be changed, and 2 for an invalid argument.
     """
-    with _explained(file), _locked(file) as path:
-        present = read_materials(str(path))
-        if len(present) > 1:
+    with _opened(file, kv_transfer_config, to_change=True) as kept:
+        if len(kept.materials) > 1:
             raise BadSecretError(
-                "the file still has an old secret, which engines may need; when all engines write with secret "
-                f"{Secret(present[0]).fingerprint}, run `{_retire_command(file)}`, and then rotate again"
+                "it still has an old secret, which engines may need; when all engines write with secret "
+                f"{Secret(kept.materials[0]).fingerprint}, run `{kept.retire_command}`, and then rotate again"
             )
-        materials = [secrets.token_bytes(SECRET_BYTES), *present]
-        _replace(path, materials)
-    _say(file, materials, f"{_SPREAD}. {_when_to_retire(file)}")
+        materials = [secrets.token_bytes(SECRET_BYTES), *kept.materials]
+        kept.replace(materials)
+    _say(kept.file, materials, kept.rest_of_rotation)
 
 
 @secret.command()
-def retire(file: File) -> None:
+def retire(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """Finish a rotation by removing the old secret.
 
     Once they restart, engines can no longer read the objects that were encrypted with it.
 
     The exit code is 1 if the file cannot be read or changed, and 2 for an invalid argument.
     """
-    with _explained(file), _locked(file) as path:
-        present, *old = read_materials(str(path))
+    with _opened(file, kv_transfer_config, to_change=True) as kept:
+        present, *old = kept.materials
         if old:
-            _replace(path, [present])
+            kept.replace([present])
     if old:
         console.print(f"secret {Secret(old[0]).fingerprint} is retired")
-        _say(file, [present], _SPREAD)
+        _say(kept.file, [present], kept.spread)
     else:
-        console.print("the file has no old secret, so nothing was changed")
-        _say(file, [present])
+        console.print("there is no old secret, so nothing was changed")
+        _say(kept.file, [present])
 
 
 @secret.command()
-def show(file: File) -> None:
-    """Check a secret file and print its fingerprints.
+def show(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> None:
+    """Check a secret and print its fingerprints.
 
     The exit code is 1 if an engine would reject the file, and 2 for an invalid argument.
     """
-    with _explained(file):
-        materials = read_materials(file)
-    _say(file, materials, f"{_SPREAD}. {_when_to_retire(file)}" if len(materials) > 1 else "")
+    with _opened(file, kv_transfer_config, to_change=False) as kept:
+        _say(kept.file, kept.materials, kept.rest_of_rotation if len(kept.materials) > 1 else "")
 
 
-def _retire_command(file: str) -> str:
-    return f"kvledger secret retire {shlex.quote(os.path.expanduser(file))}"
+@contextlib.contextmanager
+def _opened(file: str | None, transfer_config: str, *, to_change: bool) -> Iterator[_Kept]:
+    """The secret in `file`, or else the one that the settings choose. A failure in the block ends the command."""
+    with told():
+        if file is None:
+            settings = settings_of(transfer_config)
+            file = settings.secret_file or settings.store_secret_file
+            if file is None and not settings.uses_own_secret:
+                raise settings.refusal("store_secret", "these settings have no secret; name the secret's FILE")
+        if file is None:
+            try:
+                yield _Kept(own_secret(settings), functools.partial(own_secret, settings), None)
+            except BadSecretError as error:
+                raise KvledgerError(f"the local store: {error}") from None
+        elif to_change:
+            with _explained(file), _locked(file) as path:
+                yield _Kept(read_materials(str(path)), functools.partial(_replace, path), file)
+        else:
+            with _explained(file):
+                materials = read_materials(file)
+            yield _Kept(materials, functools.partial(_replace, Path(file)), file)
 
 
-def _when_to_retire(file: str) -> str:
-    return f"When kvledger_old_secret_blocks_total has stopped growing, run `{_retire_command(file)}`"
-
-
-def _say(file: str, materials: list[bytes], next_step: str = "") -> None:
+def _say(file: str | None, materials: list[bytes], next_step: str = "") -> None:
     present, *old = (Secret(material).fingerprint for material in materials)
-    lines = [f"fingerprint of the secret: {present}"]
+    whose = "the local store's" if file is None else "the"
+    lines = [f"fingerprint of {whose} secret: {present}"]
     lines += [f"fingerprint of the old secret, which only reads: {fingerprint}" for fingerprint in old]
     lines += [f"warning: {warning}" for warning in permission_warnings(file)]
     if next_step:
@@ -188,7 +237,7 @@ def _replace(path: Path, materials: list[bytes]) -> None:
 
 
 def _write(file: BinaryIO, materials: list[bytes]) -> None:
-    file.write("".join(f"{material.hex()}\n" for material in materials).encode())
+    file.write(content_of(materials))
     file.flush()
     os.fsync(file.fileno())
 

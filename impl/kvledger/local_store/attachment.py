@@ -11,6 +11,7 @@ Invariants: the daemon that has the socket's name is the only one; every wait ha
 Master, daemon and engines serve on loopback only (`mooncake/loopback.py`).
 
 In the folder: `daemon.log` (of the last start; it stays) and the store's settings (`restart.py`), open to this user only.
+`own_secret.py` says where the store's secret is.
 The folder may also have files of the user (`own_files.py`).
 """
 
@@ -21,7 +22,7 @@ import os
 import select
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -30,7 +31,9 @@ from kvledger.local_store import known_disk_tiers, restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
     Request,
+    ask_for_secret,
     connect,
+    default_directory,
     host_socket,
     named_directory,
     peer,
@@ -40,6 +43,8 @@ from kvledger.local_store.daemon_socket import (
 )
 from kvledger.local_store.disk import disk_root
 from kvledger.local_store.launch import launched_daemon, start_error
+from kvledger.local_store.own_secret import OwnSecret
+from kvledger.local_store.secret_relay import SecretRelay
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, grown_size, readable
 from kvledger.runtime.clock import running_time, wait_running
 from kvledger.runtime.times import (
@@ -57,8 +62,6 @@ from kvledger.settings.storage import LOOPBACK, Storage
 logger = logging.getLogger(__name__)
 
 _RPC_PROTOCOL = "MC_RPC_PROTOCOL"
-_DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
-"""Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
 
 Role = Literal["engine", "service", "check"]
 """Who attaches: an engine, `kvledger store`, or a check, which changes nothing in a store that runs."""
@@ -73,6 +76,7 @@ class LocalStore:
         self._connection = connection
         self._lock = threading.Lock()
         self._wanted_bytes = 0
+        self._relay: SecretRelay | None = None
 
     @property
     def master_address(self) -> str:
@@ -104,6 +108,10 @@ class LocalStore:
             has_ssd_tier=info.ssd_tier or settings.enable_offload,
             loads=may_load and settings.enable_lookup,
         )
+
+    def pass_on(self, materials: Sequence[bytes]) -> None:
+        """The store's successors get this secret, as long as the attachment lasts. Call it once."""
+        self._relay = SecretRelay(socket_name(self.directory), materials)
 
     def alive(self) -> bool:
         """Whether the daemon still runs, as far as this attachment knows. Does not wait."""
@@ -159,6 +167,8 @@ class LocalStore:
 
     def release(self) -> None:
         """Give the attachment back. May be repeated."""
+        if self._relay is not None:
+            self._relay.close()
         with self._lock:
             with contextlib.suppress(OSError):
                 self._connection.shutdown(socket.SHUT_RDWR)  # also ends copies of it in forked children
@@ -295,6 +305,30 @@ def show_local_store(settings: Settings) -> DaemonInfo | None:
     return _answer_of(settings, Request(ask="show"), ANSWER_TIMEOUT_S)
 
 
+def own_secret(settings: Settings, replacement: Sequence[bytes] = ()) -> list[bytes]:
+    """The materials of the local store's own secret, which is made if there is none. A `replacement` takes its place first.
+
+    If no store runs, or one of 0.9.0, the secret's file alone decides. Raises as `find_local_store`.
+    """
+    directory = store_directory(settings)
+    ssd_root = disk_root(settings, os.environ)
+    if found := _ask(directory, Request(ask="show"), running_time() + ANSWER_TIMEOUT_S):
+        info, connection = found
+        with connection:
+            if info.has_secret:
+                return ask_for_secret(connection, replacement, replaces=bool(replacement))
+        ssd_root = Path(info.disk) if info.ssd_tier else None
+    kept = OwnSecret(directory, ssd_root)
+    if replacement:
+        kept.replace(replacement)
+    materials = kept.materials()
+    if kept.file is None:
+        places = " or ".join(map(str, kept.places))
+        remedy = "a store that this release starts needs no file: run `kvledger store stop`, and start an engine"
+        raise StoreError("local store", None, f"its secret cannot be kept in {places}; {remedy}")
+    return materials
+
+
 def stop_local_store(settings: Settings) -> bool:
     """End this user's local store, even one that is too old to use. False if none runs. Raises as `find_local_store`."""
     directory = store_directory(settings)
@@ -354,7 +388,7 @@ def store_directory(settings: Settings) -> Path:
     Raises:
         ConfigError: `embedded_dir` is no folder, or not this user's alone.
     """
-    return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+    return named_directory(settings) or default_directory()
 
 
 def connect_to_host(settings: Settings) -> socket.socket | None:

@@ -7,7 +7,7 @@ however that ends. Such a socket has no file permissions, so both sides ask the 
 A store that has joined somebody else's master has a name of its own (`host_socket`). With `embedded_dir` that socket is a
 file, so that containers with separate networks can share it through a volume.
 
-A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, or an error. Both sides ignore
+A guest sends a `Request` as a line of JSON, and gets one line: `DaemonInfo`, `SecretAnswer`, or an error. Both sides ignore
 fields that they do not know, because another release may say more.
 """
 
@@ -24,13 +24,14 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
 from kvledger.runtime.clock import await_bytes, running_time
+from kvledger.runtime.times import ANSWER_TIMEOUT_S
 from kvledger.settings.config import Settings
 
 logger = logging.getLogger(__name__)
@@ -42,6 +43,8 @@ LISTENS = b"+"
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
+_DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
+"""Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
 
 
 class OutdatedStoreError(StoreError):
@@ -52,6 +55,11 @@ def socket_name(directory: Path) -> str:
     """The name of this user's store of that folder."""
     digest = hashlib.sha256(os.fsencode(directory)).hexdigest()[:16]
     return f"\0kvledger-{os.geteuid()}-{digest}"
+
+
+def default_directory() -> Path:
+    """The store's folder if there is no `embedded_dir`."""
+    return Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
 
 
 def named_directory(settings: Settings) -> Path | None:
@@ -127,9 +135,12 @@ class Request:
 
     An attachment names its `disk_dir`, so that commands find that disk tier. Only `kvledger store` sets `shares_folder`, which
     passes the disk tier on to engines that have none, in place of the one that the store was started with.
+
+    "secret" asks for the local store's own secret. A store that has told nobody its secret yet takes the offered `secrets`.
+    Any store takes them if the request `replaces_secret`.
     """
 
-    ask: Literal["lease", "show", "stop", "resize"]
+    ask: Literal["lease", "show", "stop", "resize", "secret"]
     linger_s: float = 0.0
     segment_bytes: int = 0
     may_empty: bool = False
@@ -137,6 +148,16 @@ class Request:
     disk_dir: str | None = None
     disk_size: int | None = None
     shares_folder: bool = False
+    secrets: Sequence[str] = dataclasses.field(default=(), repr=False)
+    """In hex."""
+    replaces_secret: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SecretAnswer:
+    """The local store's own secrets, in hex. They are not in `DaemonInfo`, which commands print."""
+
+    secrets: Sequence[str] = dataclasses.field(repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -177,6 +198,8 @@ class DaemonInfo:
     """The memory that the daemon has taken so far."""
     has_tenants_in_keys: bool = True
     """Always true. Engines of 0.9.0 read it, and without it, a named tenant would load the default tenant's KV."""
+    has_secret: bool = False
+    """Whether the daemon takes the request "secret". That of 0.9.0 does not, and its engines have saved plain KV."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""
@@ -192,7 +215,7 @@ class DaemonInfo:
         return f"{size}in {self.disk}{kind}{problem}"
 
 
-def to_line(message: Request | DaemonInfo) -> bytes:
+def to_line(message: Request | DaemonInfo | SecretAnswer) -> bytes:
     return json.dumps(dataclasses.asdict(message)).encode() + b"\n"
 
 
@@ -217,14 +240,19 @@ def read_answer(line: bytes) -> DaemonInfo:
         ConfigError, StoreError: the daemon has refused the request.
         OutdatedStoreError: it is the daemon of 0.8.0 or earlier.
     """
-    values = json.loads(line)
-    if "error" in values:
-        raise {"ConfigError": ConfigError, "StoreError": StoreError}[values["error"]](*values["about"])
+    values = _unless_refused(line)
     if "has_tenants_in_keys" not in values:
         remedy = "end it with `kvledger store stop`" if values["master_pid"] else "restart that `kvledger store`"
         cause = f"kvledger 0.8.0 or earlier has started this store (process {values['pid']})"
         raise OutdatedStoreError("local store", None, f"{cause}; {remedy}, which keeps its files on the disk")
     return msgspec.convert(values, DaemonInfo)
+
+
+def _unless_refused(line: bytes) -> Any:
+    values = json.loads(line)
+    if "error" in values:
+        raise {"ConfigError": ConfigError, "StoreError": StoreError}[values["error"]](*values["about"])
+    return values
 
 
 # -- a guest's calls -------------------------------------------------------
@@ -278,6 +306,19 @@ def talk(connection: socket.socket, request: Request, deadline: float) -> tuple[
         connection.settimeout(None)
         undo.pop_all()
         return info, connection
+
+
+def ask_for_secret(connection: socket.socket, offered: Sequence[bytes] = (), *, replaces: bool = False) -> list[bytes]:
+    """The materials of the local store's own secret. Raises StoreError."""
+    try:
+        connection.settimeout(ANSWER_TIMEOUT_S)
+        connection.sendall(
+            to_line(Request(ask="secret", secrets=[one.hex() for one in offered], replaces_secret=replaces))
+        )
+        answer = msgspec.convert(_unless_refused(read_line(connection)), SecretAnswer)
+    except OSError as error:
+        raise StoreError("local store", None, f"its daemon does not tell its secret ({error}); try again") from error
+    return [bytes.fromhex(one) for one in answer.secrets]
 
 
 def read_line(connection: socket.socket, line: bytes = b"", most: int = LONGEST_LINE) -> bytes:

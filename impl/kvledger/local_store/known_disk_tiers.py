@@ -20,9 +20,14 @@ _DEFAULT_DIRECTORY = "/var/tmp/kvledger-{}"
 _DIGITS = 16
 
 
+def lasting_directory() -> Path:
+    """Where this user's files outlive a reboot, if there is no `embedded_dir`."""
+    return Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+
+
 def notes_directory(settings: Settings) -> Path:
     """Raises as `named_directory`."""
-    return named_directory(settings) or Path(_DEFAULT_DIRECTORY.format(os.geteuid()))
+    return named_directory(settings) or lasting_directory()
 
 
 def note_of(directory: Path, disk_dir: str) -> Path:

@@ -38,8 +38,11 @@ def _head(path: Path) -> bytes:
     return b""
 
 
-def write_whole(path: Path, content: bytes, *, lasting: bool = False) -> None:
-    """The private file appears whole or not at all, also if several processes write it. A `lasting` one outlives a reboot."""
+def write_whole(path: Path, content: bytes, *, lasting: bool = False, replaces: bool = True) -> None:
+    """The private file appears whole or not at all, also if several processes write it. A `lasting` one outlives a reboot.
+
+    Unless it `replaces` a file, that raises FileExistsError.
+    """
     descriptor, unfinished = tempfile.mkstemp(dir=path.parent, suffix=".new")
     try:
         with open(descriptor, "wb") as file:
@@ -48,7 +51,6 @@ def write_whole(path: Path, content: bytes, *, lasting: bool = False) -> None:
                 file.flush()
                 os.fchmod(descriptor, _KEPT_BY_CLEANERS)
                 os.fsync(descriptor)
-        os.replace(unfinished, path)
-    except OSError:
-        os.unlink(unfinished)
-        raise
+        (os.replace if replaces else os.link)(unfinished, path)
+    finally:
+        Path(unfinished).unlink(missing_ok=True)

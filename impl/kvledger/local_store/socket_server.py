@@ -22,6 +22,7 @@ from kvledger.local_store.daemon_socket import (
     MEMORY_REQUEST,
     DaemonInfo,
     Request,
+    SecretAnswer,
     is_same_user,
     peer,
     read_request,
@@ -38,6 +39,7 @@ from kvledger.runtime.times import (
     DAEMON_TICK_S,
     resize_timeout_s,
 )
+from kvledger.secret import SECRET_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -166,7 +168,10 @@ class SocketServer:
 
     def _answer(self, guest: _Guest, line: bytes) -> bytes:
         try:
-            self._obey(guest, read_request(line))
+            request = read_request(line)
+            if request.ask == "secret":
+                return to_line(self._secret(request))
+            self._obey(guest, request)
         except (ConfigError, StoreError) as error:
             logger.warning("refused: %s", error)
             return refusal(error)
@@ -174,6 +179,17 @@ class SocketServer:
             self._faults.raised("request", error)
             return refusal(StoreError("local store", None, f"its daemon does not understand the request ({error})"))
         return b"" if self._told_to_end else to_line(self._info())  # the end of the connection tells of the end
+
+    def _secret(self, request: Request) -> SecretAnswer:
+        secret = self._store.secret
+        if secret is None:
+            raise ValueError("only the local store has a secret")
+        offered = [bytes.fromhex(one) for one in request.secrets]
+        if any(len(material) < SECRET_BYTES for material in offered):
+            raise ValueError("a secret is too short")
+        if offered and request.replaces_secret:
+            secret.replace(offered)
+        return SecretAnswer([material.hex() for material in secret.materials(offered)])
 
     def _obey(self, guest: _Guest, request: Request) -> None:
         if request.ask == "lease":

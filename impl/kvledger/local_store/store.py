@@ -18,6 +18,7 @@ from kvledger.local_store.disk import Disk, disk_root
 from kvledger.local_store.master import SSD_TIER_FLAGS, end_master, start_master
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
+from kvledger.local_store.own_secret import OwnSecret
 from kvledger.local_store.owners import Host, Owners, local_store_owners, standalone_owners
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, unusable
@@ -44,6 +45,7 @@ class Store:
         self.metrics_port = 0
         root = disk_root(settings, os.environ)
         self.disk = None if root is None else Disk(root)
+        self.secret = None if directory is None else OwnSecret(directory, root)
         if settings.uses_local_store:
             self.master, rpc_port, self.metrics_port = start_master(*SSD_TIER_FLAGS if root else ())
             storage = Storage(settings=settings, master=f"{LOOPBACK}:{rpc_port}", hostname=LOOPBACK)
@@ -180,6 +182,7 @@ class Store:
             inherited=self.inherited,
             folders=sorted(self._disk_dirs),
             resident_bytes=psutil.Process().memory_info().rss,
+            has_secret=self.secret is not None,
         )
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size

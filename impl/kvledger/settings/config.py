@@ -700,6 +700,11 @@ class Settings:
         return None if is_word or self.secret_file is not None else self.store_secret
 
     @property
+    def uses_own_secret(self) -> bool:
+        """Whether the secret is the local store's own."""
+        return self.uses_local_store and self.store_secret == config_values.AUTO and self.secret_file is None
+
+    @property
     def has_auto_size(self) -> bool:
         return self.global_segment_size == "auto"
 

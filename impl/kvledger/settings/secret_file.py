@@ -1,4 +1,4 @@
-"""Reads the file that `secret_file` names. `secret_text.py` parses its content."""
+"""Reads the files that `secret_file` and `store_secret` name. `secret_text.py` parses their content."""
 
 import os
 import stat
@@ -6,10 +6,24 @@ import stat
 from kvledger.errors import ConfigError
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.settings.config_values import AUTO
 from kvledger.settings.releases import check_cryptography
 from kvledger.settings.secret_text import MAKE_ONE, BadSecretError, parse, shown_path
 
 FILE_LIMIT = 4096
+_WITH_SECRET = (
+    "create a secret once, copy the file to the host of each engine, and name it there:\n"
+    "    kvledger secret new ~/kvledger.secret\n"
+    "    export KVLEDGER_STORE_SECRET=~/kvledger.secret\n"
+)
+_OR_WITHOUT = (
+    "or, if you trust everybody who can reach the master, do without a secret:\n    export KVLEDGER_STORE_SECRET=off"
+)
+_DANGER = "anyone who can reach your Mooncake master could read and forge this engine's KV"
+_NEEDS_A_SECRET = f"{_DANGER}. Either {_WITH_SECRET}{_OR_WITHOUT}"
+_DIRECT_NEEDS_OFF = (
+    f"{_DANGER}, and direct transfers cannot encrypt it. Either remove transfer_mode, {_WITH_SECRET}{_OR_WITHOUT}"
+)
 
 
 def read_secrets(settings: Settings) -> tuple[Secret, ...]:
@@ -18,15 +32,34 @@ def read_secrets(settings: Settings) -> tuple[Secret, ...]:
     Raises:
         ConfigError: the file cannot be read, or has no good secret.
     """
-    if settings.secret_file is None:
+    return _secrets_in(settings.secret_file, "secret_file", settings)
+
+
+def read_store_secrets(settings: Settings) -> tuple[Secret, ...]:
+    """The same for the file of `store_secret`. Empty if it names none, or if `secret_file` overrides it."""
+    return _secrets_in(settings.store_secret_file, "store_secret", settings)
+
+
+def _secrets_in(path: str | None, setting: str, settings: Settings) -> tuple[Secret, ...]:
+    if path is None:
         return ()
     try:
-        return tuple(map(Secret, read_materials(settings.secret_file)))
+        return tuple(map(Secret, read_materials(path)))
     except BadSecretError as error:
-        source = settings.sources.get("secret_file", "default")
         cause = str(error)
     # Raised out here, so that no chained exception carries the path or the content.
-    raise ConfigError("secret_file", shown_path(settings.secret_file), cause, source)
+    raise ConfigError(setting, shown_path(path), cause, settings.sources.get(setting, "default"))
+
+
+def check_secret_is_chosen(settings: Settings) -> None:
+    """Raise ConfigError if an engine with Mooncake's client would save plain KV on the user's master without being told to.
+
+    A secret that each host made for itself would silently end the sharing between hosts.
+    """
+    if settings.uses_local_store or settings.secret_file is not None or settings.store_secret != AUTO:
+        return
+    remedy = _DIRECT_NEEDS_OFF if settings.asks_for_direct else _NEEDS_A_SECRET
+    raise settings.refusal("store_secret", remedy)
 
 
 def read_materials(path: str) -> list[bytes]:

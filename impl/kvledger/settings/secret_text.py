@@ -9,6 +9,7 @@ import itertools
 import os
 import re
 import string
+from collections.abc import Iterable
 
 from kvledger.secret import SECRET_BYTES
 
@@ -47,6 +48,11 @@ def parse(content: bytes) -> list[bytes]:
             f"the file has {len(materials)} secrets; keep only the new secret, and below it the old secret"
         )
     return list(dict.fromkeys(materials))
+
+
+def content_of(materials: Iterable[bytes]) -> bytes:
+    """The file that `parse` reads as these secrets."""
+    return "".join(f"{material.hex()}\n" for material in materials).encode()
 
 
 def _is_text(content: bytes) -> bool:

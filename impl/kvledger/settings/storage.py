@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvledger.errors import StoreError
+from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import is_locator
 
@@ -57,6 +58,8 @@ class Storage:
     """Whether the store has Mooncake's SSD tier, or is asked to have it."""
     loads: bool = True
     """`enable_lookup`, unless a feature of vLLM rules loads out."""
+    store_secrets: tuple[Secret, ...] = ()
+    """What `store_secret` stands for, once `with_store_secrets` has found it. The secret that writes comes first."""
 
     @classmethod
     def at_master(cls, settings: Settings, *, has_ssd_tier: bool = False, may_load: bool = True) -> "Storage":
