@@ -25,3 +25,8 @@ class Parts:
     scheduler_side: type[SchedulerSide] = SchedulerSide
     self_tests: bool = True
     """Whether ranks test the store at start. A harness that builds thousands of engines turns this off."""
+
+    @property
+    def has_own_client(self) -> bool:
+        """Whether a program has brought its own store client. Its KV is encrypted only if a setting names a secret's file."""
+        return self.connect_store != MooncakeClient.connect

@@ -27,14 +27,14 @@ class RankHandshake(KVConnectorHandshakeMetadata):
     replicas: tuple[int, ...] = ()
     """For each stored cache group, how many ranks count as replicas."""
 
-    def check_secrets(self, of_scheduler: str) -> None:
+    def check_secrets(self, of_scheduler: str, setting: str) -> None:
         """Raise ConfigError if this rank would encrypt its objects with another secret than the scheduler's, or with none."""
         own, theirs = (agreement.split(WITH_SECRET)[1:] for agreement in (self.namespace, of_scheduler))
         if own != theirs:
             remedy = (
                 f"the scheduler's secrets have the fingerprints {theirs}; give scheduler and ranks the same secrets"
             )
-            raise ConfigError("secret_file", own, remedy, f"a rank on {self.joined.place.host}")
+            raise ConfigError(setting, own, remedy, f"a rank on {self.joined.place.host}")
 
     def check_replicas(self, of_scheduler: tuple[int, ...]) -> None:
         """Raise UnsupportedError if the scheduler would compare other ranks than those that share their objects."""

@@ -17,7 +17,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import is_inherited
 from kvledger.settings.config import Settings
 from kvledger.settings.place import settings_here
-from kvledger.settings.secret_file import read_secrets
+from kvledger.settings.secret_file import check_can_encrypt
 from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat
 from kvledger.without_store import check_not_required
@@ -41,10 +41,11 @@ def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", con
         return  # this engine builds no connector
     if is_child and not any(token_data_features(vllm_config)):  # with such a feature, the engine loads nothing
         check_transfer_config(vars(vllm_config.kv_transfer_config), vllm.__version__, loads=settings.enable_lookup)
+    needs_no_secret = is_idle or getattr(connector.parts, "has_own_client", True)  # `parts` may be a property
     if not is_idle:
         check_hits_are_right(vllm_config)
     if _ranks_are_like_this_process(vllm_config):
-        read_secrets(settings)
+        check_can_encrypt(settings, only_with_file=needs_no_secret)
     try:
         if not is_idle:
             check_configuration(vllm_config)  # other obstacles show only in the model's files or in its cache

@@ -11,6 +11,7 @@ import os
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -33,6 +34,7 @@ from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
 from kvledger.metadata import RankHandshake
+from kvledger.mooncake.host.addresses import master_identity
 from kvledger.observe import state
 from kvledger.observe.events import StoreEvents
 from kvledger.observe.export.exporter import Exporter
@@ -47,7 +49,7 @@ from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
-from kvledger.settings.secret_file import read_secrets, secret_warnings
+from kvledger.settings.secret_file import check_can_encrypt, permission_warnings, read_secrets
 from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat, reach
@@ -155,14 +157,16 @@ class Sides:
         check_vllm(vllm.__version__)
         transfer = self._vllm_config.kv_transfer_config
         self.settings = settings = settings_here(transfer.kv_connector_extra_config, os.environ)
-        self._secrets = read_secrets(settings)  # a bad file shall not start a store first
         self._moves_nothing = moves_nothing(settings, transfer)
+        self._needs_no_secret = self._moves_nothing or self._parts.has_own_client
+        check_can_encrypt(settings, only_with_file=self._needs_no_secret)  # a bad file shall not start a store first
+        self._secrets = read_secrets(settings)
         self.loads = settings.enable_lookup and allows_loads(self._vllm_config)
         self.is_child = self._check_outer_config()
         if self._is_scheduler:
             for line in settings.given():
                 logger.info("kvledger: %s", line)
-            for line in secret_warnings(settings.secret_file):
+            for line in permission_warnings(settings.named_secret_file):
                 logger.warning("kvledger: %s", line)
         self.exporter = Exporter(self._vllm_config, settings)
 
@@ -217,13 +221,14 @@ class Sides:
         settings = self.settings
         if not settings.uses_local_store:
             has_ssd_tier = "disk" in capacities(Storage.at_master(settings))
-            return Storage.at_master(settings, has_ssd_tier=has_ssd_tier, may_load=self.loads)
+            storage = Storage.at_master(settings, has_ssd_tier=has_ssd_tier, may_load=self.loads)
+            return replace(storage, identity=master_identity(str(storage.master))) if self._is_scheduler else storage
         self.attachment = ensure_local_store(settings)
         self._connect = rejoining(self._connect, self.attachment)
         storage = self.attachment.storage(settings, may_load=self.loads)
         if self._is_scheduler and storage.disk_dir and not settings.disk_dir:
             logger.warning(INHERITS, storage.disk_dir)
-        return storage
+        return replace(storage, identity=f"{HostId.here().network} {os.geteuid()} {self.attachment.directory}")
 
     # -- the scheduler and its ranks ---------------------------------------
 
@@ -287,7 +292,7 @@ class Sides:
         Wrong settings are reported first, because they also give another namespace.
         """
         for rank in ranks:
-            rank.check_secrets(self.keys.agreement)
+            rank.check_secrets(self.keys.agreement, "secret_file" if self._secrets else "store_secret")
         check_one_store(self.joined, [rank.joined for rank in ranks])
         for rank in ranks:
             rank.check_namespace(self.keys.agreement)

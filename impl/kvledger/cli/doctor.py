@@ -50,7 +50,7 @@ from kvledger.settings.config import Settings
 from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
-from kvledger.settings.secret_file import read_secrets, secret_warnings
+from kvledger.settings.secret_file import check_can_encrypt, permission_warnings, read_secrets, read_store_secrets
 from kvledger.settings.secret_text import without_secrets
 from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import (
@@ -388,13 +388,15 @@ def _refusal_of_model(error: Exception) -> str:
 
 @_check
 def secret(settings: Settings) -> Findings:
-    """The fingerprints of the secrets in `secret_file`."""
-    fingerprints = [one.fingerprint for one in read_secrets(settings)]
-    remarks = secret_warnings(settings.secret_file)
+    """The fingerprints of the secrets in the file that the settings name."""
+    check_can_encrypt(settings)
+    fingerprints = [one.fingerprint for one in read_secrets(settings) or read_store_secrets(settings)]
+    remarks = permission_warnings(settings.named_secret_file)
+    if settings.uses_own_secret and not settings.asks_for_direct:
+        yield Finding(True, "objects in the store's memory are encrypted with the local store's own secret")
+        return
     if not fingerprints:
-        yield Finding(
-            True, "no secret is set (secret_file), so anyone who can reach the store can read and change the KV"
-        )
+        yield Finding(True, "but no secret is used, so anyone who can reach the store can read and change the KV")
         return
     yield Finding(
         True, f"objects are encrypted with secret {fingerprints[0]}; engines need the same secret to share the cache"

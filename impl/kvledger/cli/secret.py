@@ -135,7 +135,7 @@ def _opened(file: str | None, transfer_config: str, *, to_change: bool) -> Itera
     with told():
         if file is None:
             settings = settings_of(transfer_config)
-            file = settings.secret_file or settings.store_secret_file
+            file = settings.named_secret_file
             if file is None and not settings.uses_own_secret:
                 raise settings.refusal("store_secret", "these settings have no secret; name the secret's FILE")
         if file is None:

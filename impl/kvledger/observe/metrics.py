@@ -68,14 +68,16 @@ STATE = _metric(
 INFO = _metric(
     Type.GAUGE,
     "info",
-    "Always 1. Engines on one store share the cache if they have the same key_prefix and hash_seed. Secrets are shown "
-    "as fingerprints",
+    "Always 1. Engines on one store share the cache if they have the same key_prefix, hash_seed and secret. Secrets "
+    "are shown as fingerprints, and secret is empty if the engine saves KV unencrypted. Engines with the same "
+    "sharing_group would share the cache if they had the same secret",
     "namespace",
     "version",
     "hash_seed",
     "key_prefix",
     "secret",
     "old_secret",
+    "sharing_group",
 )
 ISOLATED = _metric(
     Type.GAUGE, "alone", "1 while the engine is isolated and shares no KV with other engines. Its log says why"
@@ -124,7 +126,7 @@ FORMAT_1_BLOCKS = _metric(
 OLD_SECRET_BLOCKS = _metric(
     Type.COUNTER,
     "old_secret_blocks_total",
-    "Loaded blocks that could be decrypted only with the old secret in secret_file",
+    "Loaded blocks that could be decrypted only with the old secret of a rotation",
 )
 LOOKUP_TIME = _metric(Type.HISTOGRAM, "lookup_seconds", "Latency of lookups, including those that timed out")
 LOOKUP_TOKENS = _metric(

@@ -81,7 +81,7 @@ def _describe(storage: Storage) -> str:
         disks.append(f"disk tier in {storage.disk_dir}")
     if storage.has_ssd_tier:
         disks.append("Mooncake's SSD tier")
-    encryption = "encrypted" if storage.settings.secret_file else "not encrypted"
+    encryption = "encrypted" if storage.settings.secret_file or storage.store_secrets else "not encrypted"
     return f"{store} at {storage.master}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
 
 

@@ -15,6 +15,7 @@ from kvledger.mooncake import tenant_check
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
 from kvledger.observe.meter import Meter
+from kvledger.observe.sharing import say_secrets
 from kvledger.observe.store_size import capacities, say_store_size
 from kvledger.observe.store_watch import TierUsage, has_metrics, space_of
 from kvledger.observe.trace import TraceRecorder
@@ -67,7 +68,7 @@ def make_scheduler_side(
     settings, config, facts = storage.settings, vllm_config.kv_transfer_config, engine.facts
     recompute_failed_loads(config)
     say_compression(settings, keys)
-    say_secrets(settings, keys)
+    say_secrets(storage, keys, saves=settings.saves_as(config.kv_role))
     if settings.start_without_store and storage.is_direct and not storage.is_local:
         logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
     if not storage.is_local and (line := tenant_check.warning(storage)):
@@ -252,18 +253,3 @@ def say_compression(settings: Settings, keys: KeySpace) -> None:
         "kvledger: new objects are compressed (format 3); only engines with compression and the same tensor parallel size "
         "load them"
     )
-
-
-def say_secrets(settings: Settings, keys: KeySpace) -> None:
-    """Log the fingerprints of the secrets that encrypt and decrypt the objects."""
-    if not keys.secrets:
-        return
-    new, *old = (secret.fingerprint for secret in keys.secrets)
-    logger.info(
-        "kvledger: objects are encrypted with secret %s%s; the store knows this namespace as %s",
-        new,
-        f", and objects of secret {old[0]} are still read" if old else "",
-        keys.name(secret=keys.secrets[0]),
-    )
-    if settings.integrity == "off":
-        logger.warning("kvledger: integrity = 'off' has no effect, because encrypted objects are always checked")

@@ -149,7 +149,7 @@ class SchedulerSide:
         self.confirmed = context.confirmed
         self.observer = context.observer
         self._contained = context.faults.contained
-        self.sharing = Sharing(keys, engine.facts.hash_algorithm)
+        self.sharing = Sharing(keys, settings.storage, engine.facts.hash_algorithm)
         self.heard_problems = HeardProblems()
         self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)

@@ -700,6 +700,11 @@ class Settings:
         return None if is_word or self.secret_file is not None else self.store_secret
 
     @property
+    def named_secret_file(self) -> str | None:
+        """The secret's file that counts, of either setting."""
+        return self.secret_file or self.store_secret_file
+
+    @property
     def uses_own_secret(self) -> bool:
         """Whether the secret is the local store's own."""
         return self.uses_local_store and self.store_secret == config_values.AUTO and self.secret_file is None

@@ -18,8 +18,8 @@ VLLM: tuple[Number, Number] = (0, 32), (0, 37)
 """The first release that works, and the first that was never tried."""
 MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
 """The first release that works, and the first that was never tried."""
-CRYPTOGRAPHY: tuple[Number, Number] = (47,), (50,)
-"""The first release that can encrypt, and the first that lets other threads run meanwhile."""
+CRYPTOGRAPHY: Number = (50,)
+"""The first release that lets the model's thread run while it encrypts."""
 _UNRELEASED = re.compile(r"^[\d.]+(a|b|rc|dev)|\.dev\d|\+g[0-9a-f]{7}")
 """A candidate, a nightly build or a commit. A nightly build has the last release's minor number, and the next one's code."""
 
@@ -79,18 +79,13 @@ def check_mooncake(version: str | None) -> str:
     return doubt
 
 
-def check_cryptography(version: str | None) -> str:
-    """Returns a warning if this release stops other threads while it encrypts. None stands for a missing package.
-
-    `pip install --no-deps` keeps whatever an image has. Raises ConfigError if that release cannot encrypt at all.
-    """
-    remedy = f"run pip install 'cryptography>={text(CRYPTOGRAPHY[1])}'"
-    number = _number(version or "") or ()
-    if number < CRYPTOGRAPHY[0]:
-        raise SetupError("cryptography", version, f"secret_file needs a newer release of this package; {remedy}")
-    if number < CRYPTOGRAPHY[1]:
-        return f"cryptography {version} stops the model's thread while it encrypts or decrypts an object; {remedy}"
-    return ""
+def check_cryptography(version: str | None) -> None:
+    """Raise ConfigError if this release is too old. None is a missing package: `pip install --no-deps` keeps what an image has."""
+    if (_number(version or "") or ()) < CRYPTOGRAPHY:
+        remedy = (
+            f"encryption needs a newer release of this package; run pip install 'cryptography>={text(CRYPTOGRAPHY)}'"
+        )
+        raise SetupError("cryptography", version, remedy)
 
 
 def text(number: Number) -> str:

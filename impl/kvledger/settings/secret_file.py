@@ -56,10 +56,20 @@ def check_secret_is_chosen(settings: Settings) -> None:
 
     A secret that each host made for itself would silently end the sharing between hosts.
     """
-    if settings.uses_local_store or settings.secret_file is not None or settings.store_secret != AUTO:
-        return
-    remedy = _DIRECT_NEEDS_OFF if settings.asks_for_direct else _NEEDS_A_SECRET
-    raise settings.refusal("store_secret", remedy)
+    if not settings.uses_local_store and settings.secret_file is None and settings.store_secret == AUTO:
+        raise settings.refusal("store_secret", _DIRECT_NEEDS_OFF if settings.asks_for_direct else _NEEDS_A_SECRET)
+
+
+def check_can_encrypt(settings: Settings, *, only_with_file: bool = False) -> None:
+    """Raise ConfigError if an engine with these settings would encrypt, and this host lacks the file or the package for that."""
+    has_file = read_secrets(settings) or read_store_secrets(settings)
+    if has_file or (settings.uses_own_secret and not (only_with_file or settings.asks_for_direct)):
+        try:
+            from cryptography import __version__ as version
+        except ImportError:
+            check_cryptography(None)
+        else:
+            check_cryptography(version)
 
 
 def read_materials(path: str) -> list[bytes]:
@@ -81,19 +91,6 @@ def read_materials(path: str) -> list[bytes]:
     if len(content) > FILE_LIMIT:
         raise BadSecretError(f"the file has more than {FILE_LIMIT} bytes, so it is no secret; {MAKE_ONE}")
     return parse(content)
-
-
-def secret_warnings(path: str | None) -> list[str]:
-    """What is unsafe or slow about encryption with this file. Raises ConfigError if this environment cannot encrypt."""
-    if path is None:
-        return []
-    try:
-        from cryptography import __version__ as version
-    except ImportError:
-        slowness = check_cryptography(None)
-    else:
-        slowness = check_cryptography(version)
-    return [*permission_warnings(path), *filter(None, [slowness])]
 
 
 def permission_warnings(path: str | None) -> list[str]:

@@ -58,6 +58,8 @@ class Storage:
     """Whether the store has Mooncake's SSD tier, or is asked to have it."""
     loads: bool = True
     """`enable_lookup`, unless a feature of vLLM rules loads out."""
+    identity: str = ""
+    """In the scheduler: a text that is the same for all engines of this store, also after the store's restart."""
     store_secrets: tuple[Secret, ...] = ()
     """What `store_secret` stands for, once `with_store_secrets` has found it. The secret that writes comes first."""
 

@@ -19,12 +19,14 @@ def test_of_two_installations_of_vllm_the_imported_one_counts(tmp_path, monkeypa
     assert doctor.vllm_version() == "0.35.0"
 
 
-@pytest.mark.parametrize(("version", "remarks"), [("46.0.7", [False]), ("49.0.0", [True]), ("50.0.0", [])])
-def test_a_secret_beside_an_old_cryptography_is_refused_or_gets_a_remark(tmp_path, monkeypatch, version, remarks):
+@pytest.mark.parametrize(("version", "remarks"), [("49.0.0", [False]), ("50.0.0", [])])
+def test_a_secret_beside_an_old_cryptography_is_refused(tmp_path, monkeypatch, version, remarks):
     monkeypatch.setattr("cryptography.__version__", version)
     (tmp_path / "secret").write_text(FIRST.hex())
-    findings = doctor.secret(load_settings({"secret_file": str(tmp_path / "secret")}, {}))
-    assert [finding.well for finding in findings if "cryptography>=50" in finding.text] == remarks
+    for values in ({}, {"secret_file": str(tmp_path / "secret")}, {"store_secret": str(tmp_path / "secret")}):
+        findings = doctor.secret(load_settings(values, {}))
+        assert [finding.well for finding in findings if "cryptography>=50" in finding.text] == remarks
+    assert all(finding.well for finding in doctor.secret(load_settings({"store_secret": "off"}, {})))
 
 
 @pytest.mark.parametrize(

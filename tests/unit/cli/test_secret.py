@@ -129,9 +129,8 @@ def test_a_bad_file_stays_as_it_is_and_a_secret_as_the_argument_is_not_shown(fil
 
 
 def test_the_doctor_shows_fingerprints_and_open_permissions(file, monkeypatch):
-    monkeypatch.setattr("cryptography.__version__", "50.0.0")  # an earlier release adds a warning
     [none] = doctor.secret(load_settings({}, {}))
-    assert (none.well, "no secret is set" in none.text) == (True, True)
+    assert (none.well, "the local store's own secret" in none.text) == (True, True)
     secret("rotate", file)
     file.chmod(0o644)
     findings = list(doctor.secret(settings_with(file)))

@@ -106,7 +106,7 @@ def test_readme_and_page_have_the_same_commands() -> None:
 
 
 def test_the_package_allows_each_cryptography_that_works() -> None:
-    assert f"cryptography>={text(releases.CRYPTOGRAPHY[0])}" in PROJECT["dependencies"]
+    assert f"cryptography>={text(releases.CRYPTOGRAPHY)}" in PROJECT["dependencies"]
 
 
 def test_the_command_needs_no_extra() -> None:

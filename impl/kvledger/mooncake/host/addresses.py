@@ -23,6 +23,7 @@ import psutil
 from kvledger.errors import StoreError
 from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.settings.config_values import endpoints, is_locator
+from kvledger.settings.place import HostId
 from kvledger.settings.storage import ClientSettings
 
 logger = logging.getLogger(__name__)
@@ -223,6 +224,17 @@ def _source(target: str, family: AddressFamily) -> str | None:
     except OSError as error:
         logger.debug("kvledger: no way to %s: %s", target, error)
         return None
+
+
+def master_identity(master: str) -> str:
+    """A text that is the same for all names of one master, as far as this host can resolve them."""
+    if is_locator(master):
+        return master.rpartition("@")[2]  # without a password
+    try:
+        address = min(address for _, address in _addresses(master))
+    except StoreError:
+        return master
+    return f"{HostId.here().network if _stays_here(address) else address} {split_address(master)[1]}"
 
 
 def addresses_on_this_host(master: str) -> set[str]:
