@@ -9,6 +9,7 @@ import torch
 from kvledger.cache.floats import Floats
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.encrypted import EncryptedClient, encrypted
 from kvledger.mooncake.join import store_health
 from kvledger.protocol import Job, Kind, Report, StepPlan
 from kvledger.runtime.clock import running_time
@@ -43,6 +44,8 @@ class BareRank:
         """What `collect` has handed out for vLLM so far. Lists, so that a test sees what is told twice."""
         parts["clock"] = parts.get("clock") or running_time
         parts["health"] = parts.get("health") or store_health(self.settings, f"rank {rank}", parts["clock"])
+        if not isinstance(client, EncryptedClient):
+            client = encrypted(client, keys, self.settings, parts["clock"])
         self.side = RankSide(RankParts(storage=storage, rank=rank, keys=keys, client=client, **parts))
         floats = {name: Floats(cache.dtype) for name, cache in caches.items() if cache.is_floating_point()}
         self.side.register({0: caches} if caches else {}, blocks, floats=floats)

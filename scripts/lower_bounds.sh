@@ -9,7 +9,7 @@ readonly PYTHON_OF_VENV="$VENV/bin/python"
 
 # The tests that use each dependency.
 readonly TESTS=(
-    tests/unit/worker/memory/test_encryption.py tests/unit/test_encrypted_format.py # cryptography
+    tests/unit/test_cipher.py tests/unit/test_encrypted_format.py # cryptography
     tests/unit/worker/memory/test_one_pass.py                                 # llvmlite
     tests/unit/worker/memory/test_checksum.py                                 # xxhash
     tests/unit/worker/memory/test_compression.py                              # zstandard

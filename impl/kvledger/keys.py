@@ -11,7 +11,8 @@ the setting `read_tenantless`.
 Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
 says which. The same tokens have the same hash in each group.
 
-With a secret, keyed digests stand in the place of the prefix, the fingerprint, the epoch and the block hash (`secret.py`).
+With `secret_file`, keyed digests stand in the place of the prefix, the fingerprint, the epoch and the block hash (`secret.py`).
+Each other key gets a hidden name on its way to the store's memory (`cipher.py`).
 """
 
 import enum
@@ -26,16 +27,17 @@ from kvledger.secret import Secret
 
 T = TypeVar("T")
 
-UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED = 0, 1, 2, 3, 4
+UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED, HIDDEN = 0, 1, 2, 3, 4, 5
 """The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
 `compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
-`secret_file` writes format 4, which has an object of format 2 or 3 inside (`worker/memory/encryption.py`).
+`secret_file` writes format 4, which has an object of format 2 or 3 inside (`cipher.py`).
+Format 5 is any of the formats 0 to 3, as it lies encrypted in the store's memory. Only the store client deals with it.
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 
-OLD_SECRET = -ENCRYPTED
-"""Only in a `Form`: format 4, under the secret that is being replaced."""
+OLD_SECRET = 10
+"""Only in a `Form`, where it is added to the format: the block is stored under the secret that is being replaced."""
 
 TENANTLESS = 100
 """Only in a `Form`, where it is added to the format: a named tenant reads the block under its tenantless key."""
@@ -48,11 +50,11 @@ READS = {
     RETIRED: (RETIRED,),
     CHECKED: (CHECKED, RETIRED),
     COMPRESSED: (COMPRESSED, CHECKED, RETIRED),
-    ENCRYPTED: (ENCRYPTED, OLD_SECRET),
+    ENCRYPTED: (ENCRYPTED,),
 }
 """For each format: the formats that an engine which writes this format can read. Its own format comes first."""
 
-FORMATS = {f"kvl{number}": number for number in READS}
+FORMATS = {f"kvl{number}": number for number in (*READS, HIDDEN)}
 """How a key begins."""
 
 WITH_SECRET = " with secret "
@@ -161,18 +163,31 @@ class Form(NamedTuple):
 
     @property
     def is_tenantless(self) -> bool:
-        return self.format >= TENANTLESS + OLD_SECRET
+        return self.format >= TENANTLESS
+
+    @property
+    def has_old_secret(self) -> bool:
+        return self.format % TENANTLESS >= OLD_SECRET
 
     @property
     def object_format(self) -> int:
-        """`format` without `TENANTLESS`."""
-        return self.format - TENANTLESS if self.is_tenantless else self.format
+        """`format` without `OLD_SECRET` and `TENANTLESS`."""
+        return self.format % OLD_SECRET
 
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The key of one shard of each block."""
+        keys = self.written_keys(space, names, shard=shard, epoch=epoch)
+        if (
+            self.has_old_secret and not space.secrets
+        ):  # only the store client knows these secrets, so it must be told which
+            return [key + space.old_secret_mark for key in keys]
+        return keys
+
+    def written_keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
+        """The same keys as their writer had them."""
         divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
         secret = space.secret_of(self)
-        space_name = f"kvl{abs(self.object_format)}@{space.name(epoch, secret)}"
+        space_name = f"kvl{self.object_format}@{space.name(epoch, secret)}"
         if not self.is_tenantless:
             space_name += space.tenant
         if secret is not None:
@@ -222,21 +237,35 @@ class KeySpace:
     """Each group in which several shards, one after the other, have the same bytes; and how many shards do."""
     secrets: tuple[Secret, ...] = ()
     """With format 4: the secret that writes, and perhaps an old secret that only reads."""
+    store_secrets: tuple[Secret, ...] = ()
+    """The same for the other formats. These secrets protect only the store's memory, and change no key."""
 
     def __post_init__(self) -> None:
         if bool(self.secrets) != (self.format == ENCRYPTED):
             raise ValueError(f"format = {self.format} with {len(self.secrets)} secrets; only format 4 has secrets")
 
     def secret_of(self, form: Form) -> Secret | None:
-        """The secret of the objects in this form. An engine with a secret has no unencrypted form."""
-        if not self.secrets:
-            return None
-        return self.secrets[READS[ENCRYPTED].index(form.object_format)]
+        """The secret that hides the keys of this form. Only format 4 has one, and an engine with that format has no other."""
+        if self.secrets and form.object_format != ENCRYPTED:
+            raise ValueError(f"an engine with secret_file has no keys of format {form.object_format}")
+        return self.secrets[form.has_old_secret] if self.secrets else None
+
+    @property
+    def memory_secrets(self) -> tuple[Secret, ...]:
+        """The secrets of the objects in the store's memory. Empty if these objects are plain."""
+        return self.secrets or self.store_secrets
+
+    @property
+    def old_secret_mark(self) -> str:
+        """A text that only the keys of the old secret have. Empty without such a secret."""
+        if not self.memory_secrets[1:]:
+            return ""
+        return self.secrets[1].hide_text(self.namespace) if self.secrets else self.store_secrets[1].fingerprint
 
     @property
     def agreement(self) -> str:
         """What the scheduler and the ranks of one engine must have in common."""
-        return WITH_SECRET.join([self.namespace + self.tenant, *(secret.fingerprint for secret in self.secrets)])
+        return WITH_SECRET.join([self.namespace + self.tenant, *(secret.fingerprint for secret in self.memory_secrets)])
 
     def replicas_in(self, group: int) -> int:
         """How many shards have the same bytes in this group."""
@@ -261,16 +290,20 @@ class KeySpace:
     def forms(self, shards: int) -> dict[Form, range]:
         """Each form that an engine with so many `shards` reads, and the shards of a block in that form. The best comes first."""
         own = self._own_forms(shards)
+        if self.old_secret_mark:
+            own |= {Form(form.format + OLD_SECRET, form.of): held for form, held in own.items()}
         if not self.tenant:
             return own
         earlier = own if self.reads_tenantless else {}
         tenantless = {Form(form.format + TENANTLESS, form.of): held for form, held in earlier.items()}
         # Format 1 is older than the keys with a tenant.
-        return {form: held for form, held in own.items() if form.format != RETIRED or form == self.form} | tenantless
+        return {
+            form: held for form, held in own.items() if form.object_format != RETIRED or form == self.form
+        } | tenantless
 
     def _own_forms(self, shards: int) -> dict[Form, range]:
-        if self.secrets:  # an encrypted object can only be read as a whole
-            return {Form(one): range(shards) for one in READS[ENCRYPTED][: len(self.secrets)]}
+        if self.secrets:  # an object of format 4 can only be read as a whole
+            return {self.form: range(shards)}
         sizes = {0: range(shards)}
         if self.heads is not None:
             stages = shards // self.heads.shards

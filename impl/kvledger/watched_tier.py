@@ -5,6 +5,7 @@ import errno
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.answers import answer_name
@@ -17,6 +18,7 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.silence import Silence
 from kvledger.runtime.times import ANSWER_SHARE
 from kvledger.settings.config import Settings
+from kvledger.tiers.encrypted import TierCipher
 from kvledger.tiers.interface import Answer, Rows, Stored, Tier
 
 WRITE_REST_S = 5.0
@@ -35,12 +37,22 @@ class WatchedTier:
     """Wraps a `Tier` with time limits, error handling and metrics, so that no tier needs its own.
 
     A tier that loses its connection becomes unavailable. Calls then fail at once, and a thread, the *watch*, tries to
-    open the tier again. `rank` is the label of the metrics. This class is thread-safe.
+    open the tier again. `rank` is the label of the metrics. With a `cipher`, the tier sees only
+    encrypted objects. This class is thread-safe.
     """
 
     def __init__(
-        self, tier: Tier, settings: Settings, faults: Faults, meter: Meter, rank: str = "", clock: Clock = running_time
+        self,
+        tier: Tier,
+        settings: Settings,
+        faults: Faults,
+        meter: Meter,
+        rank: str = "",
+        clock: Clock = running_time,
+        *,
+        cipher: TierCipher | None = None,
     ) -> None:
+        self._cipher = cipher
         self.tier = tier
         self.place = f"{tier.setting} = {tier.place}"
         self.silence = Silence(clock, settings.silence_timeout_s)
@@ -142,11 +154,12 @@ class WatchedTier:
         begun = running_time()
         answers: list[Answer] = []
         errors: list[OSError] = []
+        read_each = partial(self._cipher.read_each, self.tier) if self._cipher else self.tier.read_each
         while len(answers) < len(keys) and not errors:
             some = keys[len(answers) : len(answers) + KEYS_PER_READ]
             try:
                 with self._guarded(), self.silence.call(len(some) * rows.size):
-                    answers += self.tier.read_each(some, rows._replace(memory=rows.memory[len(answers) * rows.pitch :]))
+                    answers += read_each(some, rows._replace(memory=rows.memory[len(answers) * rows.pitch :]))
             except ConnectionError:  # counted as one fault; the store's memory may have the objects by now
                 answers += [FileNotFoundError()] * len(some)
             except OSError as error:
@@ -170,8 +183,9 @@ class WatchedTier:
     def write(self, objects: Sequence[Stored], *, durable: bool) -> None:
         """Write the objects that the tier lacks, and count them. Raises OSError."""
         begun = running_time()
+        write_new = partial(self._cipher.write_new, self.tier) if self._cipher else self.tier.write_new
         with self._guarded():
-            new = self.tier.write_new(objects, durable=durable)
+            new = write_new(objects, durable=durable)
         if new:
             self._writes.worked(f"{self.tier.name} write")
             self._count("write_file", [size for _, _, size in new], begun)

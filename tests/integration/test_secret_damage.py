@@ -10,11 +10,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from harness.cluster import running_cluster
+from kvledger.cipher import ENCRYPTION_BYTES
 from kvledger.keys import mark
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger.worker.memory.encryption import ENCRYPTION_BYTES, decrypt, encrypt
 from tests.support import fleets
+from tests.support.ciphers import decrypt, encrypt
 from tests.support.fleets import ALL_HIT, BLOCKS, HIT, NO_HIT, PROMPTS, faults_of, fleet, serve_all
 from tests.support.secret_files import FIRST, SECOND
 from tests.support.watched import file_of

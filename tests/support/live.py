@@ -18,6 +18,7 @@ from vllm.v1.request import Request, RequestStatus
 from harness.faults import FaultyStore
 from kvledger.assembly import Parts
 from kvledger.cache.layers import PLACE_BYTES
+from kvledger.cipher import ENCRYPTION_BYTES
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import KeySpace, parse_key
 from kvledger.local_store.attachment import LocalStore
@@ -25,13 +26,13 @@ from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
-from kvledger.worker.memory.encryption import ENCRYPTION_BYTES
-from kvledger.worker.transfer.codec import decrypt_object
+from kvledger.worker.memory.compression import unpack
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.suite.kvledger import StreamFence
 from kvledger_conformance.suite.targets import Target, running
+from tests.support.ciphers import decrypt
 from tests.support.clients import connect
 from tests.support.limits import HANG_S
 
@@ -200,7 +201,7 @@ class LiveEngine(Engine):
             return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
         (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + ENCRYPTION_BYTES]])
         row = buffer.numpy().view(np.uint8)
-        return arrived > 0 and decrypt_object(self.secrets[0], key, row[:arrived].copy(), row[:size])
+        return arrived > 0 and unpack(row[:size], decrypt(self.secrets[0], key, row[:arrived].copy(), row))
 
     def _writer_of(self, key: Any) -> tuple[Shape, int]:
         """The shape of the engine that has stored an object, and the first rank that holds its bytes."""

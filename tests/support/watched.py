@@ -3,8 +3,10 @@
 from dataclasses import replace
 from pathlib import Path
 
+from kvledger.cipher import Cipher
 from kvledger.observe.meter import Meter
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.encrypted import TierCipher
 from kvledger.watched_tier import WatchedTier
 
 DEFAULTS = load_settings({}, {})
@@ -15,9 +17,9 @@ def for_lookups(tier, faults, timeout_s=DEFAULTS.lookup_timeout_s) -> WatchedTie
 
 
 def for_rank(tier, context, settings=DEFAULTS) -> WatchedTier:
-    return WatchedTier(
-        tier, settings, context.faults, context.store.calls.meter, str(context.objects.rank), context.clock
-    )
+    keys, meter = context.objects.key_space, context.store.calls.meter
+    cipher = TierCipher(Cipher(keys)) if keys.secrets else None
+    return WatchedTier(tier, settings, context.faults, meter, str(context.objects.rank), context.clock, cipher=cipher)
 
 
 def file_of(folder, key) -> bytes:

@@ -214,7 +214,7 @@ def test_during_a_change_the_new_secret_writes_and_both_secrets_read():
 def test_an_engine_with_a_secret_has_no_unencrypted_form():
     keys = encrypted(FIRST, reads_old=True, heads=Heads(4, 2))
     assert keys.forms(2) == {Form(ENCRYPTED): range(2)}
-    assert list(encrypted(SECOND, FIRST).forms(1)) == [Form(ENCRYPTED), Form(OLD_SECRET)]
+    assert list(encrypted(SECOND, FIRST).forms(1)) == [Form(ENCRYPTED), Form(ENCRYPTED + OLD_SECRET)]
     with pytest.raises(ValueError):  # noqa: PT011 - only a bug can ask for this
         Form(COMPRESSED).keys(keys, [b"\x07"], shard=0, epoch="")
 

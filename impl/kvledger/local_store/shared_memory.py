@@ -79,6 +79,11 @@ class Located:
         ctypes.memmove(pointer, address + offset, size)
         return size
 
+    def read_ranges(self, key: str, whole: int, ranges: Sequence[tuple[int, int, int]]) -> int:
+        """The same for several ranges of an object that should have `whole` bytes: a pointer, a size and an offset each."""
+        del whole
+        return sum(self.read(key, *one) for one in ranges)
+
 
 class SharedMemory:
     """A rank's connection to the daemon of its host. It finds objects in the store's memory, and has the daemon put new ones.

@@ -9,6 +9,7 @@ from typing import Protocol
 from kvledger.errors import KvledgerError, StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.client import StoreClient, completed
+from kvledger.mooncake.encrypted import encrypted
 from kvledger.mooncake.host.addresses import check_master, master_answers
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.native import MooncakeClient
@@ -39,6 +40,14 @@ def join_store(
 ) -> StoreClient:
     """A new client. `connect` may be a program's own, which does not know the newer methods."""
     return completed(connect(settings, segment_bytes=segment_bytes, buffer_bytes=buffer_bytes, name=name))
+
+
+def join_old_store(
+    connect: ConnectStore, settings: ClientSettings, keys: KeySpace, *, buffer_bytes: int = 0, name: str
+) -> StoreClient:
+    """The client of a store that serves as a tier. Objects of format 4 are decrypted like those of any other tier."""
+    client = join_store(connect, settings, buffer_bytes=buffer_bytes, name=name)
+    return client if keys.secrets else encrypted(client, keys, settings.written)
 
 
 def store_health(settings: Settings, speaker: str, clock: Callable[[], float] | None = None) -> Health:

@@ -4,13 +4,12 @@ Mooncake's own buffer is fixed when a client joins, and the store may get its ti
 """
 
 import ctypes
-import math
 import threading
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvledger.errors import StoreError
+from kvledger.mooncake.buffers import Buffer, Buffers, registered
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, is_indeterminate, is_store_down
 from kvledger.runtime.clock import running_time
@@ -20,22 +19,13 @@ REFUSED = frozenset({Code.INVALID_PARAMS, Code.NO_AVAILABLE_HANDLE})
 
 
 class Part(NamedTuple):
-    """`size` bytes from `offset` on in the object `key` go to `address`."""
+    """`size` bytes from `offset` on in the object `key` go to `address`. The object has `whole` bytes, if that is known."""
 
     key: str
     address: int
     size: int
     offset: int
-
-
-@dataclass(slots=True, eq=False)
-class _Buffer:
-    memory: ctypes.Array[ctypes.c_char]
-    free_at: float = math.inf
-
-
-_NEVER_FREED: set[_Buffer] = set()
-"""A transfer that Mooncake has given up may write into its buffer even after the client's end."""
+    whole: int = 0
 
 
 class PartReader:
@@ -43,10 +33,8 @@ class PartReader:
 
     def __init__(self, max_bytes: int, quarantine_s: float, clock: Callable[[], float] = running_time) -> None:
         self._bytes_left = max_bytes
-        self._quarantine_s = quarantine_s
-        self._clock = clock
-        self._buffers: list[_Buffer] = []
-        self._lock = threading.Lock()
+        self._buffers = Buffers(quarantine_s, clock)
+        self._growing = threading.Lock()
 
     def read(self, client: StoreClient, size_of: Callable[[str], int], parts: Sequence[Part]) -> list[int]:
         """The bytes that were read for each part, or its error code. Each object is read once."""
@@ -67,7 +55,7 @@ class PartReader:
         buffer = self.take(client, size)
         if buffer is None:
             return int(Code.NO_AVAILABLE_HANDLE)
-        address = ctypes.addressof(buffer.memory)
+        address = buffer.address
         code = int(Code.TRANSFER_FAIL)
         try:
             (code,) = client.get([parts[0].key], [[address]], [[size]])
@@ -78,32 +66,22 @@ class PartReader:
             self.give_back(buffer, code)
         return code
 
-    def take(self, client: StoreClient, size: int) -> _Buffer | None:
-        with self._lock:
-            for buffer in self._buffers:
-                if buffer.free_at <= self._clock() and len(buffer.memory) >= size:
-                    buffer.free_at = math.inf
-                    return buffer
-            if size > self._bytes_left:
-                return None
-            buffer = _Buffer(ctypes.create_string_buffer(size))
+    def take(self, client: StoreClient, size: int) -> Buffer | None:
+        with self._growing:
+            if (buffer := self._buffers.take(size)) or size > self._bytes_left:
+                return buffer
             try:
-                client.register(ctypes.addressof(buffer.memory), size)
+                buffer = self._buffers.add(registered(client, size))
             except StoreError:
                 return None
             self._bytes_left -= size
-            self._buffers.append(buffer)
             return buffer
 
     def quarantined_bytes(self) -> int:
-        return sum(len(buffer.memory) for buffer in self._buffers if self._clock() < buffer.free_at < math.inf)
+        return self._buffers.quarantined_bytes()
 
-    def give_back(self, buffer: _Buffer, code: int) -> None:
-        if is_indeterminate(code):
-            _NEVER_FREED.add(buffer)
-            buffer.free_at = self._clock() + self._quarantine_s
-        else:
-            buffer.free_at = -math.inf
+    def give_back(self, buffer: Buffer, code: int) -> None:
+        self._buffers.give_back(buffer, code)
 
 
 def _answer(part: Part, of_object: int) -> int:

@@ -13,7 +13,8 @@ from kvledger.keys import COMPRESSED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.client import StoreClient
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
+from kvledger.mooncake.encrypted import encrypted
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
 from kvledger.observe.meter import Meter
 from kvledger.observe.sharing import say_secrets
 from kvledger.observe.store_size import capacities, say_store_size
@@ -75,7 +76,7 @@ def make_scheduler_side(
         logger.warning("kvledger: %s", line)
     meter = Meter(clock)
     health = store_health(settings, "lookups", clock)
-    tiers = start_tiers(connect, storage, health, meter)
+    tiers = start_tiers(connect, storage, keys, health, meter)
     for watched in tiers:
         if_failed.callback(watched.close, 0.0)
     limits = [usage.limit_bytes for watched in tiers if (usage := TierUsage(watched.tier.figures).figures())]
@@ -102,7 +103,7 @@ def make_scheduler_side(
             logger.warning("kvledger: until its restart, this engine notices late what the store has lost: %s", error)
         else:
             lookups = LookupService(
-                client=client,
+                client=encrypted(client, keys, settings),
                 keys=keys,
                 shards=plan.num_shards,
                 chunk_blocks=settings.lookup_chunk_blocks,
@@ -172,12 +173,14 @@ def prefetch_blocks(storage: Storage, plan: GroupPlan, attachment: LocalStore | 
     return min(plan.num_blocks, int(PREFETCH_SHARE * memory / block_bytes))
 
 
-def start_tiers(connect: ConnectStore, storage: Storage, health: Health, meter: Meter) -> list[WatchedTier]:
+def start_tiers(
+    connect: ConnectStore, storage: Storage, keys: KeySpace, health: Health, meter: Meter
+) -> list[WatchedTier]:
     """Open the tiers for the lookups. Only this process logs what is wrong with a tier at the start."""
     settings = storage.settings
 
     def join(old: Storage) -> StoreClient:
-        return join_store(connect, old.client(transfers=False), name="lookup old")
+        return join_old_store(connect, old.client(transfers=False), keys, name="lookup old")
 
     tiers = [WatchedTier(tier, settings, health.faults, meter) for tier in tiers_of(storage, join)]
     for watched in tiers:

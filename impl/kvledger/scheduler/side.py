@@ -436,11 +436,11 @@ class SchedulerSide:
         """The positions that the ranks shall copy from a tier into the store's memory themselves (`Job.copy_up`).
 
         A later save brings the other positions there. After a prefetch, or without a master, such a save would copy KV
-        blocks in vain. With a secret, it would pin the blocks while it encrypts them again.
+        blocks in vain.
         """
         has_memory = self._lookups is not None and self._lookups.memory_answers
         may_save = Kind.STORE not in self._stopped_kinds and self._saves.saves_prompt(load.request)
-        if load.was_prefetched or self.keys.secrets or not (has_memory and may_save):
+        if load.was_prefetched or not (has_memory and may_save):
             return frozenset(load.tiers)
         if not self._plan.slides:
             return frozenset()

@@ -47,7 +47,7 @@ class OldStore(Tier):
         size = rows.size << (len(keys) - 1).bit_length()  # few different sizes, so that buffers are used again
         if (buffer := self._buffers.take(self._joined(), size)) is None:
             raise StoreError("register", None, "the memory for reads was refused; raise the limit of locked memory")
-        pointers = [[ctypes.addressof(buffer.memory) + number * rows.size] for number in range(len(keys))]
+        pointers = [[buffer.address + number * rows.size] for number in range(len(keys))]
         outcome = Code.TRANSFER_FAIL
         try:
             codes = self._ask(lambda client: client.get(list(keys), pointers, [[rows.size]] * len(keys)))

@@ -3,6 +3,7 @@
 import logging
 import os
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 import torch
@@ -16,11 +17,13 @@ from kvledger.cache.ranks import rank_number
 from kvledger.errors import ConfigError
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import LocalStore, connect_to_host
+from kvledger.local_store.encrypted_memory import EncryptedMemory
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.encrypted import EncryptedClient, encrypted
 from kvledger.mooncake.host.devices import devices_of_this_gpu
 from kvledger.mooncake.host.installed import check_direct, installed_distribution
-from kvledger.mooncake.join import ConnectStore, join_for_engine, join_store, store_health
+from kvledger.mooncake.join import ConnectStore, join_for_engine, join_old_store, store_health
 from kvledger.mooncake.placement import UNPLACED, Placement
 from kvledger.mooncake.selftest import self_test
 from kvledger.runtime.clock import running_time
@@ -66,7 +69,9 @@ def make_rank_side(
     devices, buffer_bytes = devices_of_this_gpu(settings), storage.rank_buffer_bytes
 
     def join(old: Storage) -> StoreClient:
-        return join_store(connect, old.client(device_name=devices), buffer_bytes=buffer_bytes, name=f"{name} old")
+        return join_old_store(
+            connect, old.client(device_name=devices), keys, buffer_bytes=buffer_bytes, name=f"{name} old"
+        )
 
     health = store_health(settings, f"rank {rank}", clock)
     tiers = tiers_of(storage, join)
@@ -77,12 +82,13 @@ def make_rank_side(
         buffer_bytes=buffer_bytes,
         name=name,
         keys=keys,
-        late_test=lambda joined: self_tests and self_test(joined, keys),
+        late_test=lambda joined: self_tests and self_test(encrypted(joined, keys, settings), keys),
         health=health,
         has_tiers=bool(tiers),
         local_store_runs=attachment.alive if attachment else None,
     )
     try:
+        client = encrypted(client, keys, settings, clock)
         if rank == 0 and self_tests and client.has_joined():
             self_test(client, keys)
         shared = share_memory(attachment, storage, client, rank)
@@ -139,16 +145,17 @@ def share_memory(
     settings = storage.settings
     if not settings.shared_memory:
         return None
+    memory = partial(EncryptedMemory, client) if isinstance(client, EncryptedClient) else partial(SharedMemory, client)
     if settings.protocol != "tcp":
         obstacle = "that is only for tcp"
-    elif storage.is_direct or (settings.integrity == "off" and settings.secret_file is None):
+    elif storage.is_direct or (settings.integrity == "off" and not isinstance(client, EncryptedClient)):
         obstacle = "that needs staged transfers with checksums"
     elif attachment is not None:
-        return SharedMemory(client, attachment.connect_for_memory, f"rank {rank}")
+        return memory(attachment.connect_for_memory, f"rank {rank}")
     elif settings.preferred_segment:
         obstacle = "preferred_segment chooses the memory owner"
     else:
-        return SharedMemory(client, lambda: connect_to_host(settings), f"rank {rank}")
+        return memory(lambda: connect_to_host(settings), f"rank {rank}")
     if rank == 0:
         logger.info("kvledger: transfers use %s and no shared memory, because %s", settings.protocol, obstacle)
     return None

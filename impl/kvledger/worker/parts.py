@@ -8,10 +8,12 @@ from dataclasses import dataclass, field, replace
 import torch
 
 from kvledger.cache.floats import Floats
-from kvledger.errors import ConfigError
+from kvledger.cipher import Cipher
+from kvledger.errors import ConfigError, ProtocolError
 from kvledger.keys import KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.encrypted import EncryptedClient
 from kvledger.mooncake.placement import Placement
 from kvledger.observe.meter import Meter
 from kvledger.protocol import RankLedger
@@ -19,6 +21,7 @@ from kvledger.runtime.health import Health
 from kvledger.runtime.silence import Silence
 from kvledger.runtime.times import FENCE_SHARE, SLOT_SHARE
 from kvledger.settings.storage import Storage
+from kvledger.tiers.encrypted import TierCipher
 from kvledger.tiers.interface import Tier
 from kvledger.vllm_glue.compat import StateParts
 from kvledger.watched_tier import WatchedTier
@@ -78,7 +81,9 @@ class RankParts:
     def __post_init__(self) -> None:
         self.settings = self.storage.settings
         settings, faults, clock = self.settings, self.health.faults, self.clock
-        if self.storage.is_direct and (self.keys.secrets or self.tiers):
+        if self.keys.memory_secrets and not isinstance(self.client, EncryptedClient):
+            raise ProtocolError("a rank with a secret needs a client that encrypts", action="DmaAnything")
+        if self.storage.is_direct and (self.keys.memory_secrets or self.tiers):
             raise ConfigError(
                 "transfer_mode", "direct", "direct transfers cannot encrypt objects or use tiers; set it to staged"
             )
@@ -88,8 +93,9 @@ class RankParts:
         )
         self.client.count_faults_in(faults)
         self.meter = Meter(clock)
+        cipher = TierCipher(Cipher(self.keys)) if self.keys.secrets else None
         self.watched_tiers = [
-            WatchedTier(tier, settings, faults, self.meter, str(self.rank), clock) for tier in self.tiers
+            WatchedTier(tier, settings, faults, self.meter, str(self.rank), clock, cipher=cipher) for tier in self.tiers
         ]
         self.load_times = LoadTimes(clock)
         self.locations = Locations()

@@ -8,7 +8,7 @@ import pytest
 from harness.faults import Fault, FaultyStore
 from harness.memory_store import MemoryStore
 from kvledger.errors import StoreError
-from kvledger.mooncake import native, ssd_parts
+from kvledger.mooncake import buffers, native
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.ssd_parts import Part, PartReader
 from tests.support.clock import FakeClock
@@ -106,7 +106,7 @@ def test_after_an_exception_the_buffer_rests_for_the_whole_quarantine_and_outliv
     assert read_all(reader, store, "a") == [Code.NO_AVAILABLE_HANDLE]
     clock.now = 1120
     assert read_all(reader, store, "a") == [2]
-    assert store.registered.keys() <= {ctypes.addressof(buffer.memory) for buffer in ssd_parts._NEVER_FREED}
+    assert store.registered.keys() <= {buffer.address for buffer in buffers._NEVER_FREED}
 
 
 @pytest.mark.parametrize(("buffer_bytes", "max_bytes"), [(64, 64), (0, 32 << 20)])

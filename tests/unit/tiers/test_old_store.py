@@ -47,7 +47,7 @@ class Old(WatchedTier):
         usual = {"master_server_address": "127.0.0.1:1 to 127.0.0.1:2", "breaker_open_s": 3600}
         self.settings = load_settings(usual | given, {})
         (tier,) = tiers_of(Storage.at_master(self.settings), self.join)
-        tier._buffers._clock = self.clock
+        tier._buffers._buffers._clock = self.clock
         super().__init__(tier, self.settings, self.faults, self.meter, "0", self.clock)
         exits.callback(self.close, 0.0)
 

@@ -7,7 +7,7 @@ It also tells the operator how many such blocks are still loaded. Model: `Stores
 import logging
 from collections.abc import Sequence
 
-from kvledger.keys import OLD_SECRET, RETIRED, Form
+from kvledger.keys import RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Settled
@@ -44,7 +44,7 @@ class StoredAgain:
         arrived = [p for p in range(len(job.hashes)) if p not in bad]
         forms = {p: Form(*job.forms[p]) for p in arrived if job.forms}
         retired = {p for p, form in forms.items() if form.object_format == RETIRED}
-        of_old_secret = {p for p, form in forms.items() if form.object_format == OLD_SECRET}
+        of_old_secret = {p for p, form in forms.items() if form.has_old_secret}
         tenantless = {p for p, form in forms.items() if form.is_tenantless}
         read_only = {p: tier for p in arrived if places and (tier := places[p].tier) and not tier.is_writable}
         only_below = {p for p in arrived if places and places[p].tier and not places[p].form} - job.copy_up

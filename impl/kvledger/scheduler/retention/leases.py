@@ -5,7 +5,7 @@ A soft pin cannot do this job on Mooncake 0.3.13: only a write of the whole obje
 
 from collections.abc import Callable, Collection, Sequence
 
-from kvledger.keys import OLD_SECRET, Form, KeySpace, by_form
+from kvledger.keys import Form, KeySpace, by_form
 
 KEYS_PER_CALL = 4096
 
@@ -29,7 +29,7 @@ class Leases:
         key, and that object must stay.
         """
         left = [name for name in names if name not in self.found]
-        if outdated := {form for form in self._forms if form.format == OLD_SECRET or form.is_tenantless}:
+        if outdated := {form for form in self._forms if form.has_old_secret or form.is_tenantless}:
             left += [name for name in names if name in self.found and self._seen_as.get(name) in outdated]
         for form in self._forms:
             found = set(self._lease(left, form))

@@ -3,7 +3,7 @@
 Format 2 has 16 bytes for each part of the object that an engine of another tensor parallel size may read alone (a head):
 - the *tag*: XXH3-64 of the block's key, seeded with the number of the part within the whole block;
 - the *sum*: XXH3-64 of the part's bytes, seeded with the tag. A direct transfer never has the bytes in host memory, so it writes
-  the inverted tag in place of the sum, and compares only the tag.
+  the inverted tag in place of the sum, and compares only the tag. So does a rank whose cipher proves the bytes already.
 Format 0 has no trailer. Format 1 has no trailer, or with `integrity: crc32c` a CRC of the bytes alone. Model: `DmaAnything`.
 
 XXH3 was chosen for its speed. Mooncake's own optional checksum is far too slow to be the default.
@@ -39,6 +39,13 @@ class Checksum:
     can_prove = False
     """Whether `proves` can be true."""
     heads_of: Callable[[Any], Any] | None = None
+    has_sums = True
+
+    def without_sums(self) -> "Checksum":
+        """The same checksum for objects that only ever travel encrypted. It neither writes nor compares a sum of the bytes."""
+        other = copy.copy(self)
+        other.has_sums = False
+        return other
 
     def of_scattered_heads(self, heads_of: Callable[[Any], Any]) -> "Checksum":
         """The same checksum for objects in which a head is not one piece. `heads_of` collects the heads of one object."""
@@ -93,16 +100,16 @@ class KeyedChecksum(Checksum):
 
     def sign(self, row: Row, key: str) -> None:
         kv, tags = row[: -self.trailer_bytes], self.tags(key)
-        sums = self._sums(kv, tags) if len(kv) else [tag ^ ALL_BITS for tag in tags]
+        sums = self._sums(kv, tags) if len(kv) and self.has_sums else [tag ^ ALL_BITS for tag in tags]
         self._entries.pack_into(row.data, len(kv), *chain.from_iterable(zip(tags, sums, strict=True)))
 
     def proves(self, row: Row, key: str) -> bool:
         kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self.tags(key), self._found(row)
-        return len(kv) > 0 and found_tags == tags and found_sums == self._sums(kv, tags)
+        return len(kv) > 0 and found_tags == tags and (not self.has_sums or found_sums == self._sums(kv, tags))
 
     def _accepts(self, row: Row, key: str) -> bool:
         kv, tags, (found_tags, found_sums) = row[: -self.trailer_bytes], self.tags(key), self._found(row)
-        if found_tags != tags or not len(kv):
+        if found_tags != tags or not (len(kv) and self.has_sums):
             return found_tags == tags
         entries = zip(found_sums, self._sums(kv, tags), tags, strict=True)
         return all(found in (right, tag ^ ALL_BITS) for found, right, tag in entries)
@@ -140,4 +147,5 @@ def make_checksum(keys: KeySpace, shard: int, integrity: str) -> Checksum:
     if keys.format in (UNCHECKED, RETIRED):
         return Crc32c() if integrity == "crc32c" else Checksum()
     parts = keys.heads.per_shard if keys.heads is not None else 1
-    return KeyedChecksum(range(shard * parts, (shard + 1) * parts))
+    checksum = KeyedChecksum(range(shard * parts, (shard + 1) * parts))
+    return checksum.without_sums() if keys.secrets else checksum

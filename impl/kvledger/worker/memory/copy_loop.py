@@ -184,7 +184,7 @@ merge:  ; Multiply the words of state ^ key in pairs, fold each product of 128 b
   %h2 = mul i64 %h1, u0x165667919E3779F9
   %h2.top = lshr i64 %h2, 32
   %sum = xor i64 %h2, %h2.top
-  ret i64 %sum
+  ret i64 $result
 }
 
 declare void @llvm.prefetch.p0(ptr, i32, i32, i32)
@@ -198,7 +198,7 @@ def _vector(numbers: Iterable[int]) -> str:
     return "<" + ", ".join(f"i64 u0x{int(number) % 2**64:016X}" for number in numbers) + ">"
 
 
-def source_text(machine: str, *, writes: bool = True) -> str:
+def source_text(machine: str, *, writes: bool = True, sums: bool = True) -> str:
     """The loop for a processor, named as `platform.machine` does. On x86 only `sfence` orders writes that bypass the cache."""
     is_x86 = machine == "x86_64"
     return _SOURCE.substitute(
@@ -211,6 +211,7 @@ def source_text(machine: str, *, writes: bool = True) -> str:
         prime=_vector([_P32[0]] * 8),
         length_prime=f"u0x{_P64[0]:X}",
         write=f"store <8 x i64> %data, ptr %to, align {ALIGNMENT}, !nontemporal !0" if writes else "",
+        result="%sum" if sums else "0",  # the compiler then drops all steps of the sum
         fence="call void @llvm.x86.sse.sfence()" if is_x86 else "fence seq_cst",
         fence_declared="declare void @llvm.x86.sse.sfence()" if is_x86 else "",
     )
@@ -256,11 +257,22 @@ class CopyLoop:
     def __init__(self, cpu_features: str | None = None) -> None:
         self._copy_all = Compiled(source_text(platform.machine()), "copy_all", 10, cpu_features)
         self._sum_all = Compiled(source_text(platform.machine(), writes=False), "copy_all", 10, cpu_features)
+        self._only_copy = Compiled(source_text(platform.machine(), sums=False), "copy_all", 10, cpu_features)
 
-    def copy(self, source: Runs, source_bases: Numbers, target: Runs, target_bases: Numbers, seeds: Sums) -> Sums:
+    def copy(
+        self,
+        source: Runs,
+        source_bases: Numbers,
+        target: Runs,
+        target_bases: Numbers,
+        seeds: Sums,
+        *,
+        sums: bool = True,
+    ) -> Sums:
         """Copy objects, and return their sums. Seeds and sums have a row for each object, and a column for each part.
 
         Bases have the same shape, or one column for all parts. The caller answers for the memory at all these addresses.
+        Without `sums`, the result is all zeros.
 
         Raises:
             ValueError: the runs of source and target differ, or the loop cannot copy them.
@@ -269,7 +281,7 @@ class CopyLoop:
             raise ValueError(f"runs {source.shape} and {target.shape} do not fit each other")
         if not target.are_aligned(target_bases):
             raise ValueError(f"runs {target.shape} are not aligned to {ALIGNMENT} bytes")
-        return _run(self._copy_all, (source, source_bases), (target, target_bases), seeds)
+        return _run(self._copy_all if sums else self._only_copy, (source, source_bases), (target, target_bases), seeds)
 
     def sum(self, source: Runs, bases: Numbers, seeds: Sums) -> Sums:
         """Like `copy`, but without a target."""

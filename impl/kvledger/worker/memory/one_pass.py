@@ -80,20 +80,22 @@ class OnePass:
     def save(self, block_ids: Sequence[int], slot: Slot, checksum: Checksum, keys: Sequence[str]) -> None:
         """Copy the blocks into the first rows of the slot, each with its trailer."""
         tags = self._tags(checksum, keys)
-        sums = self._loop.copy(self._in_blocks, self._ids(block_ids), self._in_object, _rows(slot, len(keys)), tags)
-        self._write_trailers(slot, checksum, tags, sums)
+        ids, rows = self._ids(block_ids), _rows(slot, len(keys))
+        sums = self._loop.copy(self._in_blocks, ids, self._in_object, rows, tags, sums=checksum.has_sums)
+        self._write_trailers(slot, checksum, tags, sums if checksum.has_sums else None)
 
     def sign(self, slot: Slot, checksum: Checksum, keys: Sequence[str]) -> None:
         """Write the trailers of the slot's first rows, which hold their KV already."""
         if checksum.trailer_bytes:
             tags = self._tags(checksum, keys)
-            self._write_trailers(slot, checksum, tags, self._loop.sum(self._in_object, _rows(slot, len(keys)), tags))
+            sums = self._loop.sum(self._in_object, _rows(slot, len(keys)), tags) if checksum.has_sums else None
+            self._write_trailers(slot, checksum, tags, sums)
 
-    def _write_trailers(self, slot: Slot, checksum: Checksum, tags: Sums, sums: Sums) -> None:
+    def _write_trailers(self, slot: Slot, checksum: Checksum, tags: Sums, sums: Sums | None) -> None:
         if checksum.trailer_bytes:
             begin = self._layout.object_bytes
             entries = slot.rows.numpy()[: len(tags), begin : begin + checksum.trailer_bytes].view("<u8")
-            entries[:, 0::2], entries[:, 1::2] = tags, sums
+            entries[:, 0::2], entries[:, 1::2] = tags, ~tags if sums is None else sums
 
     def load(
         self, objects: Objects, block_ids: Sequence[int], checksum: Checksum, keys: Sequence[str], *, settled: bool
@@ -119,16 +121,17 @@ class OnePass:
         if not checksum.trailer_bytes:
             return [settled] * len(keys)
         tags = self._tags(checksum, keys)
-        return _judge(objects, tags, self._loop.sum(self._in_object, objects.bases, tags), settled=settled)
+        sums = self._loop.sum(self._in_object, objects.bases, tags) if checksum.has_sums else None
+        return _judge(objects, tags, sums, settled=settled)
 
     def _copy(
         self, objects: Objects, target: Runs, bases: Numbers, checksum: Checksum, keys: Sequence[str], *, settled: bool
     ) -> list[bool]:
         tags = self._tags(checksum, keys)
-        sums = self._loop.copy(self._in_object, objects.bases, target, bases, tags)
+        sums = self._loop.copy(self._in_object, objects.bases, target, bases, tags, sums=checksum.has_sums)
         if not checksum.trailer_bytes:
             return [settled] * len(keys)
-        return _judge(objects, tags, sums, settled=settled)
+        return _judge(objects, tags, sums if checksum.has_sums else None, settled=settled)
 
     def _tags(self, checksum: Checksum, keys: Sequence[str]) -> Sums:
         shape = len(keys), self._layout.parts
@@ -144,8 +147,10 @@ class OnePass:
         return np.array(block_ids, np.int64)[:, None]
 
 
-def _judge(objects: Objects, tags: Sums, sums: Sums, *, settled: bool) -> list[bool]:
+def _judge(objects: Objects, tags: Sums, sums: Sums | None, *, settled: bool) -> list[bool]:
     found = np.frombuffer(objects.trailers, "<u8").reshape(*tags.shape, ENTRY_BYTES // 8)
+    if sums is None:
+        sums = found[..., 1]
     if found[..., 0].tobytes() == tags.tobytes() and found[..., 1].tobytes() == sums.tobytes():
         return [True] * len(tags)  # the usual case, in a fraction of the time
     right_sums = found[..., 1] == sums

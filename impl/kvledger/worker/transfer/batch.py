@@ -8,7 +8,6 @@ from msgspec import Struct
 from kvledger.protocol import Job, Result
 from kvledger.tiers.interface import Stored
 from kvledger.worker.fence import Fence
-from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
 from kvledger.worker.memory.staging import Motion, Slot
 from kvledger.worker.transfer.objects import ObjectGroup
@@ -99,8 +98,3 @@ class Batch:
         of_rows = self.slot.addresses
         addresses = [of_rows[row] for row in self.rows_of(positions)]
         return Objects.at(addresses, self.group.layout.object_bytes, self.group.checksum.trailer_bytes)
-
-    def stored_bytes(self, arrived: Sizes) -> dict[int, Row]:
-        """What has arrived in each row, unless no object can have that size."""
-        rows = zip(self.positions, self.slot.rows.numpy(), strict=True)
-        return {p: row[: arrived[p]] for p, row in rows if arrived.get(p, 0) in self.group.stored_sizes}

@@ -9,8 +9,6 @@ from kvledger.protocol import Job, Use
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.watched_tier import WatchedTier
-from kvledger.worker.memory.private_rows import PrivateRows
-from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.objects import RankObjects
@@ -53,12 +51,6 @@ class RankContext:
     """The ids of the latest jobs that have read a wrong object from a lower tier."""
     nan_blocks: deque[tuple[int, int]] = field(default_factory=deque)
     """For the scheduler side: each save that has found NaN, and the position of that block in the job."""
-    _private_rows: PrivateRows = field(default_factory=PrivateRows)
-
-    def private_slot(self) -> Slot:
-        """This thread's rows for the plain bytes of encrypted objects."""
-        object_bytes = self.objects.largest.object_bytes + self.objects.checksum.trailer_bytes
-        return self._private_rows.slot(object_bytes, pin_memory=self.objects.device.type == "cuda")
 
     def below_memory(self, job: Job | Use) -> dict[object, WatchedTier]:
         """The tier of each entry of `from_disk`. A rank that lacks such a tier asks the store's memory."""

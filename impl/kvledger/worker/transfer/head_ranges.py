@@ -53,8 +53,9 @@ def _ranges(
 ) -> list[Part]:
     ranges = []
     for key, piece, width in sources:
-        ranges += [Part(key, *where) for where in place(piece, width)]
+        whole = source_bytes(objects, group, width)
+        ranges += [Part(key, *where, whole) for where in place(piece, width)]
         if group.checksum.trailer_bytes:
             offset = width * head_bytes(objects, group) + piece.skip * ENTRY_BYTES
-            ranges.append(Part(key, trailer_address + piece.at * ENTRY_BYTES, piece.heads * ENTRY_BYTES, offset))
+            ranges.append(Part(key, trailer_address + piece.at * ENTRY_BYTES, piece.heads * ENTRY_BYTES, offset, whole))
     return ranges

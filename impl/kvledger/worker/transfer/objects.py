@@ -2,16 +2,15 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import torch
 
-from kvledger.keys import COMPRESSED, RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.cipher import ENCRYPTION_BYTES
+from kvledger.keys import COMPRESSED, ENCRYPTED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.protocol import Job, Kind, Use
-from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import Checksum, Crc32c
-from kvledger.worker.memory.encryption import ENCRYPTION_BYTES
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
@@ -43,8 +42,6 @@ class ObjectGroup:
     form: Form = field(default_factory=Form)
     one_pass: OnePass | None = None
     """None: the objects are copied by PyTorch, and summed by the xxhash library."""
-    secret: Secret | None = None
-    """None: the objects are not encrypted."""
 
     def __post_init__(self) -> None:
         if isinstance(self.checksum, Crc32c):
@@ -54,23 +51,26 @@ class ObjectGroup:
 
     @property
     def object_bytes(self) -> int:
-        """The size of one object, before it is compressed or encrypted."""
+        """The size of one object, before it is compressed."""
         return self.layout.object_bytes + self.checksum.trailer_bytes
 
     @property
     def is_compressed(self) -> bool:
-        return self.form.object_format == COMPRESSED
+        """Whether the objects may be compressed. In format 4, that is up to their writer."""
+        return self.form.object_format in (COMPRESSED, ENCRYPTED)
 
     @property
     def stored_sizes(self) -> range:
-        """The sizes that an object can have in the store."""
-        if self.secret is not None:  # the content may be compressed
-            return range(1 + ENCRYPTION_BYTES, self.object_bytes + ENCRYPTION_BYTES + 1)
+        """The sizes that an object can have in a staging row."""
         return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
 
     @property
     def most_stored_bytes(self) -> int:
         return self.stored_sizes[-1]
+
+    def without_sums(self) -> "ObjectGroup":
+        """The same objects on a way on which the cipher proves their bytes."""
+        return replace(self, checksum=self.checksum.without_sums())
 
     def segments(self, block_ids: Sequence[int], trailers: Slot) -> tuple[list[list[int]], list[list[int]]]:
         """Direct transfers: the addresses and sizes of each block's object."""
@@ -104,8 +104,13 @@ class RankObjects:
 
     @property
     def bytes_beside_kv(self) -> int:
-        """The most that a stored object has beside its KV."""
+        """The most that a row needs beside its KV. A tier's encrypted object is read into its row, and decrypted there."""
         return self.checksum.trailer_bytes + (ENCRYPTION_BYTES if self.key_space.secrets else 0)
+
+    @property
+    def memory_is_encrypted(self) -> bool:
+        """Whether the cipher proves all bytes that come from the store's memory."""
+        return bool(self.key_space.memory_secrets)
 
     @property
     def heads(self) -> Heads:
@@ -169,7 +174,7 @@ class RankObjects:
         layout = self.layouts[group]
         is_retired = form.object_format == RETIRED
         checksum = self.old_checksum if is_retired else self.checksums_of_replicas.get(group, self.checksum)
-        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.key_space.secret_of(form))
+        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout))
 
     def _by_group(self, blocks: Named, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
         if len(self.layouts) == 1:
@@ -203,7 +208,7 @@ class RankObjects:
         if not positions:
             return []
         whole = Form(self.form_of(blocks, positions[0]).format, of=1)
-        return whole.keys(self.key_space, [blocks.hashes[p] for p in positions], shard=0, epoch=blocks.epoch)
+        return whole.written_keys(self.key_space, [blocks.hashes[p] for p in positions], shard=0, epoch=blocks.epoch)
 
     def sources(self, blocks: Named, position: int) -> Sources:
         """The objects that hold this rank's heads of a block: key, which heads, and how many heads the object has."""

@@ -30,7 +30,7 @@ def read_tier(
         whole = {key: rows.row(number) for number, key in enumerate(sources)}
         for ranges in some:
             answer: Answer = group.object_bytes
-            for key, target, length, offset in ranges:
+            for key, target, length, offset, _ in ranges:
                 memory[target : target + length] = whole[key][offset : offset + length]
                 if sizes[key] != size:
                     answer = WRONG_SIZE if isinstance(sizes[key], int) else sizes[key]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvledger.keys import OLD_SECRET, RETIRED, Form
+from kvledger.keys import CHECKED, OLD_SECRET, RETIRED, Form
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Result, Settled
@@ -69,7 +69,7 @@ def test_each_block_of_one_load_is_judged_by_its_own_place():
         b"only below": Place(tier=writable),
         b"read-only": Place(tier=read_only),
         b"format 1": Place(Form(RETIRED)),
-        b"old secret": Place(Form(OLD_SECRET)),
+        b"old secret": Place(Form(CHECKED + OLD_SECRET)),
         b"other size": Place(Form(of=4), writable),
     }
     forms = tuple(place.form or Form() for place in places.values())

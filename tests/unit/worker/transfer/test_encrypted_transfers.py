@@ -1,51 +1,57 @@
-"""Saves and loads with a secret, step by step: plain KV never reaches a staging row, and only authentic KV reaches a block."""
+"""Saves and loads with a secret: no plain KV reaches memory that the store knows, and only authentic KV reaches a block."""
 
-from types import SimpleNamespace
+import ctypes
 from typing import Any, cast
 
 import numpy as np
 import pytest
 
-from kvledger.errors import ProtocolError
-from kvledger.keys import ENCRYPTED
-from kvledger.local_store.shared_memory import Located
+from kvledger import cipher
+from kvledger.cipher import ENCRYPTION_BYTES
+from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, OLD_SECRET, Form
+from kvledger.local_store.encrypted_memory import EncryptedLocated
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger.worker.memory import private_rows
-from kvledger.worker.memory.encryption import ENCRYPTION_BYTES, decrypt
-from kvledger.worker.transfer.codec import Encryptors, decode
+from kvledger.worker.memory.copy_loop import CopyLoop
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
-from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
-from tests.support.secret_files import FIRST
+from tests.support.ciphers import decrypted_bytes, encrypted_bytes, name_of
+from tests.support.secret_files import FIRST, SECOND
 from tests.support.watched import for_rank
-from tests.unit.worker.ranks import PASSED, before
-from tests.unit.worker.two_layers import KV, TwoLayerRank
+from tests.unit.worker.ranks import PASSED
+from tests.unit.worker.two_layers import KV, TwoLayerRank, stored
 
-SECRET = Secret(FIRST)
+SECRET, OTHER = Secret(FIRST), Secret(SECOND)
 BLOCKS = (5, 2, 7, 4, 1, 6, 3, 0)
 """Two slots. The even blocks compress."""
 KV_BYTES, OBJECT_BYTES, ROW_BYTES = 512, 544, 640
 DONE = [(Result.DONE, ())]
+WAYS = ["loop", "loop as beside a GPU", "PyTorch"]
 
 
 class EncryptedRank(TwoLayerRank):
-    """The rank also stands in for its `SharedMemory`, which has the objects in `memory`."""
+    """By default only the store's memory is encrypted. After `share`, the rank also stands in for its shared memory."""
 
-    def __init__(self, way: str = "loop", encryptors: Encryptors | None = None) -> None:
-        super().__init__(way, row_bytes=ROW_BYTES, format=ENCRYPTED, secrets=(SECRET,))
+    def __init__(self, way="loop", *, compress=False, key_format=None, secrets=(SECRET,), by_layer=False) -> None:
+        own = {"secrets" if key_format == ENCRYPTED else "store_secrets": secrets}
+        key_format = key_format or (COMPRESSED if compress else CHECKED)
+        super().__init__(way, by_layer=by_layer, row_bytes=ROW_BYTES, format=key_format, **own)
         keys = self.context.objects.key_space
         self.context.store.calls.meter.on = True
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
+        self.names = {block: name_of(secrets[0], key) for block, key in self.keys.items()}
         self.queue = SendQueue(self.clock)
-        encryptors = encryptors or Encryptors(1, compress=False)
-        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, encryptors=encryptors)
+        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, compress=compress)
         self.memory: dict[str, Any] = {}
         self.say_once = lambda _: None
+
+    def _add_staging(self, slot_rows: int, size: int) -> None:
+        super()._add_staging(slot_rows, size)
+        self.backend.registered.clear()  # a real rank registers its rows with the client that encrypts
 
     def save(self) -> None:
         """Store `BLOCKS`, and empty the cache."""
@@ -55,20 +61,35 @@ class EncryptedRank(TwoLayerRank):
         self.cache.zero_()
         self.store.asked.clear()
 
-    def locate(self, keys: list[str]) -> Located:
-        places = {key: (data.ctypes.data, len(data)) for key, data in self.memory.items() if key in keys}
-        return Located(cast("Any", None), places)
+    def share(self, objects: dict) -> None:
+        """These objects, by their blocks or their names, lie in shared memory."""
+        self.memory = {self.names.get(name, name): np.frombuffer(data, np.uint8) for name, data in objects.items()}
+        self.context.store.calls.shared = cast("Any", self)
 
-    def load(self, folder: DiskTier | None = None) -> list[Any]:
+    def locate(self, keys: list[str]) -> EncryptedLocated:
+        own = self.context.store.calls.client.cipher
+        names = dict(zip(keys, own.names(keys), strict=True))
+        found = {key: self.memory[name] for key, name in names.items() if name in self.memory}
+        places = {key: (data.ctypes.data, len(data)) for key, data in found.items()}
+        return EncryptedLocated(cast("Any", None), places, names, own)
+
+    def load(self, disk: DiskTier | None = None, **fields: Any) -> list[Any]:
         parts = self.context, self.staging
-        tier = folder and for_rank(folder, self.context)
+        tier = disk and for_rank(disk, self.context)
         load = (
             TierLoad(*parts, tier, Prefetcher(self.context, tier, self.staging))
             if tier
             else StagedLoad(*parts, self.staging.batch_objects)
         )
-        load.run(self.start(Kind.LOAD, BLOCKS, job_id=2), PASSED)
+        load.run(self.start(Kind.LOAD, BLOCKS, job_id=2, **fields), PASSED)
         return self.reports()
+
+    def hold(self, objects: dict[str, bytes], secret: Secret = SECRET) -> None:
+        """Another engine has saved these plain objects, and this rank's cache is empty."""
+        self.backend.objects |= {
+            name_of(secret, key): encrypted_bytes(secret, key, data) for key, data in objects.items()
+        }
+        self.cache.zero_()
 
 
 def plain(block: int) -> bytes:
@@ -80,86 +101,122 @@ def flipped(data: bytes) -> bytes:
     return bytes([data[0] ^ 1]) + data[1:]
 
 
-@pytest.fixture(params=[1, 3, 8], ids="{} private rows".format)
-def _private_rows(request, monkeypatch):
-    monkeypatch.setattr(private_rows, "PRIVATE_BYTES", request.param * (OBJECT_BYTES + 32))
+def all_stored(form: Form, **options: Any) -> dict[str, bytes]:
+    return {key: data for block in BLOCKS for key, data in stored(block, form, **options).items()}
 
 
-@pytest.mark.usefixtures("_private_rows")
-@pytest.mark.parametrize("way", ["loop", "PyTorch"])
-def test_a_save_encrypts_each_block_for_its_key_and_stages_no_plain_kv(way):
-    rank = EncryptedRank(way)
+@pytest.mark.parametrize("key_format", [CHECKED, ENCRYPTED])
+@pytest.mark.parametrize("way", WAYS)
+def test_a_save_encrypts_each_block_for_its_name_and_registers_no_plain_kv(way, key_format):
+    rank = EncryptedRank(way, key_format=key_format)
     rank.save()
-    staged = rank.staging.buffer.numpy().tobytes()
-    for block, key in rank.keys.items():
-        encrypted, opened = np.frombuffer(rank.backend.objects[key], np.uint8), np.zeros(OBJECT_BYTES, np.uint8)
-        assert decrypt(SECRET, key, encrypted, opened) == OBJECT_BYTES
-        assert opened[:KV_BYTES].tobytes() == plain(block)
-        assert plain(block)[:32] not in staged
+    registered = b"".join(ctypes.string_at(*one) for one in rank.backend.registered.items())
+    assert rank.backend.objects.keys() == set(rank.names.values())
+    for block, name in rank.names.items():
+        assert decrypted_bytes(SECRET, name, rank.backend.objects[name])[:KV_BYTES] == plain(block)
+        assert rank.backend.objects[name] in registered
+        assert plain(block)[:32] not in registered + rank.backend.objects[name]
 
 
-@pytest.mark.usefixtures("_private_rows")
-def test_each_compressed_object_is_sent_with_its_own_size():
-    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
+@pytest.mark.parametrize("key_format", [COMPRESSED, ENCRYPTED])
+def test_each_compressed_object_is_sent_with_its_own_size(key_format):
+    rank = EncryptedRank(compress=True, key_format=key_format)
     rank.save()
-    short = {
-        block for block, key in rank.keys.items() if len(rank.backend.objects[key]) < OBJECT_BYTES + ENCRYPTION_BYTES
-    }
-    assert short == {0, 2, 4, 6}
+    sizes = {block: len(rank.backend.objects[name]) for block, name in rank.names.items()}
+    assert {block for block, size in sizes.items() if size < OBJECT_BYTES + ENCRYPTION_BYTES} == {0, 2, 4, 6}
 
 
-@pytest.mark.parametrize(("piece_bytes", "sizes"), [(2 * KV_BYTES, [2] * 4), (1, [1] * 8)])
-def test_a_slot_of_encrypted_objects_has_its_own_limit(monkeypatch, piece_bytes, sizes):
-    monkeypatch.setattr(staged_save, "ENCRYPTED_PIECE_BYTES", piece_bytes)
-    rank = EncryptedRank()
-    rank.saver.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
-    assert [len(batch.keys) for batch in rank.queue.waiting()] == sizes
-
-
-@pytest.mark.usefixtures("_private_rows")
 @pytest.mark.parametrize("compress", [False, True])
-@pytest.mark.parametrize("way", ["loop", "loop as beside a GPU", "PyTorch"])
-@pytest.mark.parametrize("source", ["get", "folder"])
-def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, source, way, compress):
-    rank = EncryptedRank(way, Encryptors(1, compress=compress))
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("source", "key_format"), [("get", None), ("get", ENCRYPTED), ("disk", ENCRYPTED)])
+def test_only_authentic_objects_are_loaded_and_the_others_are_removed(tmp_path, source, key_format, way, compress):
+    rank = EncryptedRank(way, compress=compress, key_format=key_format)
     rank.save()
-    objects, keys = rank.backend.objects, rank.keys
-    objects[keys[1]] = objects[keys[7]]
-    objects[keys[0]] = flipped(objects[keys[0]])
-    folder = DiskTier(tmp_path, 1 << 30) if source == "folder" else None
-    if folder is not None:
-        folder.open()
-        for key, data in objects.items():
-            folder.write(key, memoryview(data), len(data))
-    assert (rank.load(folder), rank.loaded()) == ([(Result.FAILED, (4, 7))], {2, 3, 4, 5, 6, 7})
-    is_stored = objects.__contains__ if folder is None else folder.has
-    assert {block for block, key in keys.items() if is_stored(key)} == rank.loaded()
+    objects, names = rank.backend.objects, rank.names
+    objects[names[1]] = objects[names[7]]
+    objects[names[0]] = flipped(objects[names[0]])
+    disk = DiskTier(tmp_path, 1 << 30) if source == "disk" else None
+    if disk is not None:
+        disk.open()
+        for name, data in objects.items():
+            disk.write(name, memoryview(data), len(data))
+    assert (rank.load(disk), rank.loaded()) == ([(Result.FAILED, (4, 7))], {2, 3, 4, 5, 6, 7})
+    is_stored = objects.__contains__ if disk is None else disk.has
+    assert {block for block, name in names.items() if is_stored(name)} == rank.loaded()
 
 
-@pytest.mark.usefixtures("_private_rows")
-@pytest.mark.parametrize("way", ["loop", "PyTorch"])
+def test_a_plain_object_is_loaded_neither_under_its_key_nor_under_its_name():
+    rank = EncryptedRank()
+    rank.cache.zero_()
+    for key, data in all_stored(Form()).items():
+        rank.backend.objects |= {key: data, name_of(SECRET, key): data}
+    assert rank.load()[0][0] is Result.FAILED
+    assert rank.loaded() == set()
+
+
+@pytest.mark.parametrize("way", WAYS)
 def test_a_get_brings_what_is_not_authentic_in_shared_memory(way):
-    rank = EncryptedRank(way, Encryptors(1, compress=True))
+    rank = EncryptedRank(way, compress=True)
     rank.save()
-    shared = {block: rank.backend.objects[key] for block, key in rank.keys.items() if block != 5}
+    shared = {block: rank.backend.objects[name] for block, name in rank.names.items() if block != 5}
     shared[7], shared[6] = flipped(shared[7]), shared[6][:ENCRYPTION_BYTES]
-    rank.memory = {rank.keys[block]: np.frombuffer(data, np.uint8) for block, data in shared.items()}
-    rank.context.store.calls.shared = cast("Any", rank)
+    rank.share(shared)
     assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
     assert sum(len(asked) for _, asked in rank.calls()) == 3
     counted = rank.context.store.calls.meter.take({})[metrics.SHARED_BYTES.series("1", "get")]
-    assert counted == sum(len(shared[block]) for block in (2, 4, 1, 3, 0))
+    assert counted == sum(len(shared[block]) - ENCRYPTION_BYTES for block in (2, 4, 1, 3, 0))
 
 
-def test_the_blocks_of_a_slot_are_copied_together():
-    rank = EncryptedRank("PyTorch")
-    out_of_blocks, into_blocks = (before(rank.layout, copy, lambda: None) for copy in ("gather", "scatter"))
+@pytest.mark.parametrize("piece_bytes", [100, 256, 1 << 19])
+@pytest.mark.parametrize("by_layer", [False, True])
+@pytest.mark.parametrize("source", ["get", "shared"])
+@pytest.mark.parametrize("shards", [1, 4])
+def test_a_rank_loads_its_heads_from_the_objects_of_another_size(monkeypatch, shards, source, by_layer, piece_bytes):
+    monkeypatch.setattr(cipher, "PIECE_BYTES", piece_bytes)
+    rank, form = EncryptedRank(by_layer=by_layer), Form(of=shards)
+    rank.hold(all_stored(form, by_layer=by_layer))
+    if source == "shared":
+        rank.share(rank.backend.objects)
+    assert (rank.load(forms=(form,) * len(BLOCKS)), rank.loaded()) == (DONE, set(BLOCKS))
+    assert bool(rank.calls()) == (source == "get")
+
+
+@pytest.mark.parametrize("source", ["get", "shared"])
+def test_changed_heads_of_another_size_are_refused_and_removed(source):
+    rank, form = EncryptedRank(), Form(of=4)
+    rank.hold(all_stored(form))
+    name = name_of(SECRET, [*stored(0, form)][-1])
+    rank.backend.objects[name] = flipped(rank.backend.objects[name])
+    if source == "shared":
+        rank.share(rank.backend.objects)
+    assert rank.load(forms=(form,) * len(BLOCKS)) == [(Result.FAILED, (7,))]
+    assert (rank.loaded(), name in rank.backend.objects) == (set(BLOCKS) - {0}, False)
+
+
+@pytest.mark.parametrize("of", [0, 1])
+def test_a_rank_with_a_new_secret_loads_the_objects_of_the_old_one(of):
+    rank = EncryptedRank(secrets=(OTHER, SECRET))
+    rank.hold(all_stored(Form(of=of)))
+    old = Form(CHECKED + OLD_SECRET, of)
+    assert old in rank.context.objects.key_space.forms(2)
+    assert (rank.load(forms=(old,) * len(BLOCKS)), rank.loaded()) == (DONE, set(BLOCKS))
+
+
+@pytest.mark.parametrize("way", WAYS[:2])
+def test_no_sum_is_taken_of_bytes_that_only_travel_encrypted(monkeypatch, way):
+    rank, copy, sums = EncryptedRank(way), CopyLoop.copy, []
+    monkeypatch.setattr(CopyLoop, "sum", None)
+    monkeypatch.setattr(CopyLoop, "copy", lambda *given, **options: sums.append(options) or copy(*given, **options))
     rank.save()
-    assert (rank.load(), len(out_of_blocks), len(into_blocks)) == (DONE, 2, 2)
+    assert (rank.load(), rank.loaded()) == (DONE, set(BLOCKS))
+    assert not any(options["sums"] for options in sums)
 
 
-def test_an_encrypted_object_is_never_decoded_like_a_plain_object():
-    rank = EncryptedRank()
-    (group,) = rank.context.objects.object_groups(rank.start(Kind.LOAD, BLOCKS))
-    with pytest.raises(ProtocolError, match=r"^an encrypted object .* used \(action DmaAnything\)$"):
-        decode(cast("Any", SimpleNamespace(group=group)), {})
+@pytest.mark.parametrize("way", WAYS)
+def test_a_plain_file_still_needs_its_sum(tmp_path, way):
+    rank, disk = EncryptedRank(way), DiskTier(tmp_path, 1 << 30)
+    rank.cache.zero_()
+    disk.open()
+    for key, data in (all_stored(Form()) | stored(0, flipped=True)).items():
+        disk.write(key, memoryview(data), len(data))
+    assert (rank.load(disk), rank.loaded()) == ([(Result.FAILED, (7,))], set(BLOCKS) - {0})

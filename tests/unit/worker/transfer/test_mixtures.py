@@ -18,7 +18,6 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.memory.compression import unpack
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad, TierLoad
 from kvledger.worker.transfer.load.pieces import Pieces
@@ -212,9 +211,7 @@ def unpacked(data, size):
 def test_a_mixed_call_of_saves(blocks, number):
     late = []
     rank = saving_rank(blocks, number, late)
-    threads = StagedSave(
-        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1, encryptors=Encryptors(1, compress=False)
-    )
+    threads = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=0.1)
     jobs = {job: mine for job in (1, 2) if (mine := tuple(b for b in blocks if blocks[b][2] == job))}
     for job_id, mine in jobs.items():
         threads.gather(rank.start(Kind.STORE, mine, job_id), PASSED)

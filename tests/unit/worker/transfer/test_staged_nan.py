@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.protocol import Kind, Result
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.objects import RankObjects
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
@@ -32,7 +31,6 @@ class Saver(Rank):
             self.staging,
             SendQueue(self.clock),
             refused_retry_s=1.0,
-            encryptors=Encryptors(1, compress=False),
         )
 
     def save(self, blocks, job_id=1, **fields):

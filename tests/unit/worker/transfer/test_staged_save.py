@@ -13,7 +13,6 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.runtime.health import Health
 from kvledger.worker.fence import Fence
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.save import staged as staged_save
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
@@ -29,9 +28,7 @@ class Storer(Rank):
     def __init__(self, retry_s: float = 0.3, **key_fields: Any) -> None:
         super().__init__(**key_fields)
         self.queue = SendQueue(self.clock)
-        self.save = StagedSave(
-            self.context, self.staging, self.queue, refused_retry_s=retry_s, encryptors=Encryptors(1, compress=False)
-        )
+        self.save = StagedSave(self.context, self.staging, self.queue, refused_retry_s=retry_s)
         self.given_back = before(self.staging, "give_back", lambda: None)
 
     def gather(self, fence: Fence = PASSED, **fields: Any) -> None:
@@ -310,9 +307,7 @@ def test_batches_that_nobody_will_send_fail():
 @pytest.mark.parametrize("way", WAYS)
 def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
     rank = TwoLayerRank(way)
-    save = StagedSave(
-        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, encryptors=Encryptors(1, compress=False)
-    )
+    save = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
     gather, by_pytorch = rank.layout.gather, []
 
     def gather_aligned(block_ids, out):
@@ -403,9 +398,7 @@ def test_while_the_store_is_away_a_save_waits_only_for_the_first_tier():
 def test_beside_a_gpu_a_slot_has_at_least_a_quarter_of_the_rows(monkeypatch):
     monkeypatch.setattr(staged_save, "PIECE_BYTES", 1)
     rank = TwoLayerRank("loop as beside a GPU")
-    save = StagedSave(
-        rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0, encryptors=Encryptors(1, compress=False)
-    )
+    save = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
     save.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
     assert [len(batch.keys) for batch in save.send_queue.waiting()] == [2, 1]
 

@@ -13,7 +13,6 @@ from kvledger.protocol import Kind
 from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.batch import Staged
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.keeper.copies import copy_down
 from tests.unit.worker.ranks import Rank
 from tests.unit.worker.transfer.test_encrypted_transfers import EncryptedRank, flipped
@@ -61,19 +60,15 @@ def test_a_cut_object_is_not_copied_even_if_new_memory_still_holds_its_end(monke
     assert copied(rank, "shared", (3,), forms=(form,)) == {}
 
 
-def test_only_authentic_objects_are_copied_and_they_stay_encrypted():
-    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
+@pytest.mark.parametrize("source", ["store", "shared"])
+def test_only_authentic_objects_are_copied_and_each_gets_its_sums(source):
+    rank = EncryptedRank()
     rank.save()
-    objects, keys = rank.backend.objects, rank.keys
-    objects[keys[0]], objects[keys[1]] = flipped(objects[keys[0]]), objects[keys[7]]
-    assert copied(rank, "store", (0, 1, 2, 3)) == {keys[block]: objects[keys[block]] for block in (2, 3)}
-
-
-def test_an_object_that_the_cipher_refuses_is_not_copied_even_if_the_cipher_leaves_right_bytes(monkeypatch):
-    rank, decrypt = EncryptedRank(), codec.decrypt
-    rank.save()
-    monkeypatch.setattr(codec, "decrypt", lambda *arguments: 0 * decrypt(*arguments))
-    assert copied(rank, "store", (3,)) == {}
+    objects, names = rank.backend.objects, rank.names
+    objects[names[0]], objects[names[1]] = flipped(objects[names[0]]), objects[names[7]]
+    rank.share({block: objects[names[block]] for block in (0, 1, 2, 3)})
+    assert copied(rank, source, (0, 1, 2, 3)) == dict(stored(block).popitem() for block in (2, 3))
+    assert (names[0] in objects) == (source == "shared"), "only a get shows that an object is wrong"
 
 
 def test_a_copy_into_the_store_may_be_evicted():

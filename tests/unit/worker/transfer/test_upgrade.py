@@ -6,16 +6,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.memory_store import MemoryStore
-from kvledger.keys import CHECKED, COMPRESSED, Form
+from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Use
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.keeper.errands import Keeper
+from tests.support.ciphers import decrypted_bytes
 from tests.support.limits import HANG_S
 from tests.support.old_store import JoinedStore
 from tests.support.watched import for_rank
 from tests.unit.worker.ranks import block_of
-from tests.unit.worker.transfer.test_encrypted_transfers import BLOCKS, EncryptedRank
+from tests.unit.worker.transfer.test_encrypted_transfers import BLOCKS, SECRET, EncryptedRank
 from tests.unit.worker.transfer.test_mixtures import LATE, Block, is_free, loading_rank, stored
 
 FATES = st.tuples(
@@ -56,10 +56,14 @@ def test_only_right_objects_are_copied_and_a_late_put_keeps_its_memory(number, f
         assert copied.keys() == {key for key in right if not fates[block_of(key)][-1]}
 
 
-def test_an_encrypted_object_is_copied_as_it_has_arrived():
-    rank = EncryptedRank(encryptors=Encryptors(1, compress=True))
+def test_an_object_of_format_4_is_copied_with_its_content():
+    rank = EncryptedRank(compress=True, key_format=ENCRYPTED)
     rank.save()
     old = MemoryStore(rank.backend.objects.copy())
     rank.backend.objects.clear()
     end_request(rank, for_rank(JoinedStore(old), rank.context), BLOCKS)
-    assert (rank.backend.objects, len(old.objects)) == (old.objects, len(BLOCKS))
+    new, was = (
+        {key: decrypted_bytes(SECRET, key, data) for key, data in one.objects.items()} for one in (rank.backend, old)
+    )
+    assert new == was
+    assert sum(map(bool, new.values())) == len(BLOCKS)

@@ -6,7 +6,7 @@ Each object is checked on its way, so a damaged object never reaches the other t
 import time
 from collections.abc import Sequence
 
-from kvledger.mooncake.codes import is_no_space
+from kvledger.mooncake.codes import Code, is_no_space
 from kvledger.protocol import Job
 from kvledger.tiers.interface import Answer
 from kvledger.watched_tier import WatchedTier
@@ -72,13 +72,13 @@ def _put(context: RankContext, blocks: Named, staged: Sequence[Staged], slot: Sl
 
 
 def copy_down(context: RankContext, tier: WatchedTier, blocks: Named, group: ObjectGroup, slot: Slot) -> None:
-    """A get reads what shared memory has not given. Only a get is settled, because shared memory may change during a read."""
+    """A get reads what shared memory has not given. Shared memory may change during a read, unless the cipher proves otherwise."""
     objects = context.objects
     keys = {position: objects.object_key(blocks, position) for position in group.positions}
-    for source, settled in ((context.shared, False), (context.store, True)):
+    for source, settled in ((context.shared, objects.memory_is_encrypted), (context.store, True)):
         codes = source.read_keys(list(keys.values()), group, slot)
         right, wrong = _sort(group, slot, keys, objects.block_keys(blocks, list(keys)), codes, settled)
-        if settled:
+        if source is context.store:
             context.store.reject_keys([keys[position] for position in wrong], len(wrong))
         tier.write([one.stored for one in right], durable=not group.checksum.can_prove)
         if any(map(says_store_down, codes)):
@@ -102,4 +102,6 @@ def _sort(
                 right.append(one)
             else:
                 wrong.append(position)
+        elif size == Code.CHECKSUM_MISMATCH:
+            wrong.append(position)
     return right, wrong

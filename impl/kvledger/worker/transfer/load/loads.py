@@ -2,8 +2,8 @@
 
 Each takes the same steps, batch by batch:
 
-1. Read the stored bytes from a tier.
-2. Decrypt and decompress them if needed: `codec.py`.
+1. Read the stored bytes from a tier. They arrive decrypted, and only if they are authentic (`cipher.py`).
+2. Decompress them if needed: `codec.py`.
 3. Check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
 4. Tell the tier which objects were wrong. The tier counts and removes them, and vLLM computes their blocks.
 
@@ -11,23 +11,21 @@ A block counts as loaded only after its check.
 """
 
 import threading
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
 from kvledger.protocol import Result
-from kvledger.secret import Secret
 from kvledger.tiers.interface import Answer
 from kvledger.watched_tier import WatchedTier
-from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.gpudirect import no_flush
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
-from kvledger.worker.transfer.codec import check_rows, decode, decrypt_rows
+from kvledger.worker.transfer.codec import check_rows, decode
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
@@ -40,6 +38,8 @@ LONG_COPIES = 4
 """So many threads copy large batches out of shared memory for a GPU. They outrun PCIe, and more would need smaller batches."""
 TURN_WAIT_S = 0.2
 """A thread that has waited so long for its turn goes on with small batches."""
+CACHED_BYTES = 5 << 20
+"""Rows of this size stay in the processor's cache until a CPU copies them into their blocks."""
 MOST_ROWS = 512
 """The most rows of a large batch. Python holds its interpreter lock while it prepares a batch."""
 
@@ -61,11 +61,14 @@ class StagedLoad(Transfer):
         self._long_copies = threading.Semaphore(LONG_COPIES)
 
     def _move(self, run: JobRun) -> None:
+        is_encrypted = self.context.objects.memory_is_encrypted
+        if is_encrypted:
+            run.groups = [group.without_sums() for group in run.groups]
         for group in run.groups:
             source = self.context.shared.locate(run, group, group.positions)
             if source is None:
                 continue
-            loop = _loop_for_shared_memory(group)
+            loop = None if is_encrypted else _loop_for_shared_memory(group)
             if loop is not None and (loop.reaches_blocks or self.staging.is_aligned):
                 self._load_shared_by_loop(source, run, group, loop)
             else:
@@ -102,16 +105,14 @@ class StagedLoad(Transfer):
     def _load_shared(
         self, source: SharedSource, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot
     ) -> None:
-        batch = Batch(run, group, positions, slot)
-        if group.secret is not None:
-            encrypted = source.in_place(batch)
-            whole = {position: len(stored) for position, stored in encrypted.items()}
-            right = _encrypted_into_blocks(self._writer, batch, group.secret, encrypted)
-        else:
+        count = len(positions) if group.layout.via_buffer else max(1, CACHED_BYTES // group.object_bytes)
+        for first in range(0, len(positions), count):
+            some = positions[first : first + count]
+            batch = Batch(run, group, some, slot.subslot(0, len(some)))
             whole = decode(batch, source.read(batch))
-            right = self._writer.from_rows(batch, list(whole), settled=False)
-        source.count(whole, right)
-        run.outcome.prove(right)
+            right = self._writer.from_rows(batch, list(whole), settled=self.context.objects.memory_is_encrypted)
+            source.count(whole, right)
+            run.outcome.prove(right)
 
 
 class TierLoad(Transfer):
@@ -196,28 +197,15 @@ class DirectLoad(Transfer):
 
 def _into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
     """Steps 2 and 3, for objects in staging rows. Returns the positions of the wrong objects."""
-    if batch.group.secret is not None:
-        right = _encrypted_into_blocks(writer, batch, batch.group.secret, batch.stored_bytes(arrived))
-    else:
-        right = writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
+    right = writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
     batch.run.outcome.prove(right)
     return _others(arrived, set(right))
 
 
-def _encrypted_into_blocks(
-    writer: BlockWriter, batch: Batch, secret: Secret, encrypted: Mapping[int, Row]
-) -> list[int]:
-    """Steps 2 and 3 for encrypted objects, wherever they lie. No byte reaches a block before its object has proved authentic."""
-    right = []
-    for opened in decrypt_rows(batch, secret, encrypted, writer.context.private_slot()):
-        right += writer.from_rows(opened, opened.positions, settled=True)
-    return right
-
-
 def _loop_for_shared_memory(group: ObjectGroup) -> OnePass | None:
-    """The copy loop, unless the objects must be opened, decompressed or sorted first."""
+    """The copy loop, unless the objects must be decompressed or sorted first."""
     is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
-    return None if group.secret is not None or group.is_compressed or is_scattered else group.one_pass
+    return None if group.is_compressed or is_scattered else group.one_pass
 
 
 def _others(arrived: Sizes, right: Container[int]) -> list[int]:

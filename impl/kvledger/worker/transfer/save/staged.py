@@ -12,13 +12,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvledger.errors import ProtocolError
+from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Job, Kind, Result
 from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND
-from kvledger.secret import Secret
 from kvledger.worker.fence import Fence, FenceTimeoutError
 from kvledger.worker.memory.staging import Slot, StagingArea
-from kvledger.worker.transfer.codec import Encryptors, fill_rows
+from kvledger.worker.transfer.codec import fill_rows
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.objects import ObjectGroup
@@ -36,8 +36,6 @@ PIECE_BYTES = 32 << 20
 """The size of a slot. The store takes one while the rank fills the next, so only the last adds to the time of a save."""
 SLOTS_BESIDE_GPU = 4
 """With a GPU, each slot costs much interpreter time, so the staging memory is cut into only so many slots."""
-ENCRYPTED_PIECE_BYTES = 16 << 20
-"""A slot of encrypted objects takes longer to fill, and the store waits for the first slot."""
 
 NAME = Kind.STORE.value
 
@@ -64,11 +62,14 @@ class StagedSave:
         send_queue: SendQueue,
         *,
         refused_retry_s: float,
-        encryptors: Encryptors,
+        compress: bool = False,
         keepers: Sequence[Keeper] = (),
     ) -> None:
         self.keepers = keepers
-        self.encryptors = encryptors
+        self._compress = compress or context.objects.key_space.format == COMPRESSED
+        """In format 4, only the setting tells."""
+        # Whoever copies an object to a disk tier adds the sum, but cannot do so in a compressed object.
+        self._needs_sums = not context.objects.memory_is_encrypted or self._compress or bool(keepers)
         self.context = context
         self.staging = staging
         self.send_queue = send_queue
@@ -134,6 +135,8 @@ class StagedSave:
             keeper.before_save(progress.job)
         keys = progress.keys = self.context.objects.object_keys(progress.job)
         groups = self.context.objects.object_groups(progress.job)
+        if not self._needs_sums:
+            groups = [group.without_sums() for group in groups]
         # What cannot be checked comes last, so that a NaN in another group keeps it out of the store.
         for group in sorted(groups, key=lambda group: not self._checks_all(progress.job, group)):
             left = group.positions
@@ -160,22 +163,17 @@ class StagedSave:
         positions = left[: len(slot.rows)]
         batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group)
         try:
-            if group.secret is None:
-                self._copy_blocks(job, group, positions, slot)
-            else:
-                self._copy_and_encrypt(batch, group, group.secret)
+            self._copy_blocks(job, group, positions, slot)
         except BaseException:
             self.staging.give_back(slot)
             raise
-        if group.secret is None and not group.is_compressed:
+        if not (self._compress and group.is_compressed):
             batch.packed = dict.fromkeys(batch.rows, group.object_bytes)
         progress.begin_batch()
         self.send_queue.add(batch)
         return len(positions)
 
     def _slot_rows(self, group: ObjectGroup) -> int:
-        if group.secret is not None:
-            return max(1, ENCRYPTED_PIECE_BYTES // group.layout.object_bytes)
         least = len(self.staging) // SLOTS_BESIDE_GPU if group.layout.via_buffer else 0
         return max(1, least, PIECE_BYTES // group.layout.object_bytes)
 
@@ -189,19 +187,6 @@ class StagedSave:
             for row in check.rows_with_nan(slot.rows.numpy()):
                 if positions[row] not in job.partial:
                     raise NanError(positions[row], check.layer)
-
-    def _copy_and_encrypt(self, batch: SlotBatch, group: ObjectGroup, secret: Secret) -> None:
-        """Encrypt the blocks by way of private memory. Other processes can read a slot, so no plain KV may reach it."""
-        private, targets = self.context.private_slot(), batch.slot.rows.numpy()
-        for first in range(0, len(batch.positions), len(private.rows)):
-            positions = batch.positions[first : first + len(private.rows)]
-            copies = private.subslot(0, len(positions))
-            self._copy_blocks(batch.job, group, positions, copies)
-            plain_rows = enumerate(copies.rows[:, : group.object_bytes].numpy(), first)
-            sizes = self.encryptors.encrypt(
-                secret, [(batch.keys[row], plain, targets[row]) for row, plain in plain_rows]
-            )
-            batch.packed.update(enumerate(sizes, first))
 
     # -- slots to the store --------------------------------------------------
 

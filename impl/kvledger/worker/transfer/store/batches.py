@@ -93,6 +93,7 @@ class StoreBatches:
             positions += [position] * len(of_row)
         codes = self.calls.get_ranges(ranges, batch.slot.motion)
         failed = {position: code for position, code in zip(positions, codes, strict=True) if code != 0}
+        self.reject(batch, [p for p, code in failed.items() if code == Code.CHECKSUM_MISMATCH])
         _note_failures(batch, failed)
         return {position: batch.group.object_bytes for position in batch.positions if position not in failed}
 

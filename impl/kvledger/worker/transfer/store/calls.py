@@ -10,6 +10,7 @@ from kvledger.local_store.shared_memory import SharedMemory
 from kvledger.mooncake.answers import answer_name, count_bad_answers
 from kvledger.mooncake.client import NOWHERE, Location, StoreClient
 from kvledger.mooncake.codes import Code, is_indeterminate
+from kvledger.mooncake.encrypted import EncryptedClient
 from kvledger.mooncake.placement import Placement
 from kvledger.mooncake.ssd_parts import Part
 from kvledger.observe import metrics
@@ -104,8 +105,8 @@ class StoreCalls:
             return ()
         beside = blocks.beside and self.objects.key_space.object_key(shard=0, name=blocks.beside, epoch=blocks.epoch)
         home = blocks.home
-        if home and self.objects.key_space.secrets:  # the choice of the owner would tell some bits of a block's hash
-            (home,) = self.objects.key_space.secrets[0].hide_blocks("home", [home])
+        if home and self.objects.memory_is_encrypted:  # the choice of the owner would tell some bits of a block's hash
+            (home,) = self.objects.key_space.memory_secrets[0].hide_blocks("home", [home])
         try:
             with self.silence.call():
                 owners = self.placement.owners(home, beside or "")
@@ -218,9 +219,15 @@ class StoreCalls:
 
         return _moving([motion] * len(ranges), read_all)
 
-    def _get_ranges(self, keys: list[str], pointers: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
+    def _get_ranges(
+        self, keys: list[str], pointers: list[int], sizes: list[int], offsets: list[int], wholes: list[int]
+    ) -> list[int]:
         def call() -> list[int]:
-            read, wrong = self.client.get_parts(keys, pointers, sizes, offsets), int(Code.INVALID_READ)
+            if isinstance(self.client, EncryptedClient):  # it would have to ask the master for the objects' sizes
+                read = self.client.get_parts_of(list(map(Part, keys, pointers, sizes, offsets, wholes)))
+            else:
+                read = self.client.get_parts(keys, pointers, sizes, offsets)
+            wrong = int(Code.INVALID_READ)
             return [0 if n == size else n if n < 0 else wrong for n, size in zip(read, sizes, strict=True)]
 
         return self.call("get", (0,), call, [[size] for size in sizes])

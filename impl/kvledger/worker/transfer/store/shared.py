@@ -1,19 +1,21 @@
 """Reads objects straight from the memory that the store of this host shares with the rank.
 
-The store may give that memory to another object at any time, so only the checksum of the rank's own copy proves an
-object. A mismatch is not an error, because the store may have evicted the object meanwhile. A get through the store
-client then finds out.
+The store may give that memory to another object at any time, so only the checksum or the cipher's tag of the rank's
+own copy proves an object. A mismatch is not an error, because the store may have evicted the object meanwhile.
+A get through the store client then finds out.
 """
 
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
 
 import numpy as np
 
 from kvledger.local_store.shared_memory import Located, SharedMemory
+from kvledger.mooncake.ssd_parts import Part
 from kvledger.worker.memory.checksum import ENTRY_BYTES
-from kvledger.worker.memory.compression import Row
 from kvledger.worker.memory.one_pass import Objects
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
@@ -42,21 +44,20 @@ class SharedSource:
         for row, position in enumerate(batch.positions):
             if batch.group.form.of:
                 ranges = ranges_into_row(self.calls.objects, batch.run.job, batch.group, position, batch.address(row))
-                size = sum(self.located.read(*one) for one in ranges)
+                size = self._read_parts(ranges)
             else:
                 size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.most_stored_bytes)
             if size:
                 sizes[position] = size
         return sizes
 
-    def in_place(self, batch: Batch) -> dict[int, Row]:
-        """The stored bytes of each object, where they lie. They may change at any time."""
-        found = {}
-        for position in batch.positions:
-            address, size = self.located.objects.get(batch.run.keys[position], ABSENT)
-            if size in batch.group.stored_sizes:
-                found[position] = np.frombuffer(memoryview((ctypes.c_uint8 * size).from_address(address)), np.uint8)
-        return found
+    def _read_parts(self, parts: Sequence[Part]) -> int:
+        """The bytes that were read, or 0 if an object has failed. Its part of the row may then hold anything."""
+        sizes = [
+            self.located.read_ranges(key, whole, [(part.address, part.size, part.offset) for part in its_parts])
+            for (key, whole), its_parts in groupby(parts, attrgetter("key", "whole"))
+        ]
+        return sum(sizes) if all(sizes) else 0
 
     def find(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
         """For the copy loop, which reads the objects where they lie. It must never read an object of another size."""
@@ -99,16 +100,19 @@ class SharedSource:
 
 @dataclass(slots=True)
 class SharedReads:
-    """The entry to a rank's reads from shared memory. It finds the objects, if their format has a checksum of their bytes."""
+    """The entry to a rank's reads from shared memory. It finds the objects, if a checksum or the cipher can prove their bytes."""
 
     calls: StoreCalls
     locations: Locations
+
+    def _can_prove(self, group: ObjectGroup) -> bool:
+        return group.checksum.can_prove or self.calls.objects.memory_is_encrypted
 
     def read_keys(self, keys: list[str], group: ObjectGroup, slot: Slot) -> list[int]:
         """Read whole objects into the slot's first rows. For each key its size, or 0."""
         shared = self.calls.shared
         with self.calls.silence.call():
-            located = shared.locate(keys) if shared is not None and group.checksum.can_prove else None
+            located = shared.locate(keys) if shared is not None and self._can_prove(group) else None
         rows = zip(keys, slot.addresses, strict=False)
         return [located.read(key, row, group.most_stored_bytes) if located else 0 for key, row in rows]
 
@@ -117,7 +121,7 @@ class SharedReads:
         shared, begun = self.calls.shared, self.calls.clock()
         if shared is None:
             return None
-        if not group.checksum.can_prove:
+        if not self._can_prove(group):
             shared.say_once(NO_PROOF)
             return None
         keys = self.calls.objects.stored_keys(run.job, run.keys, group, positions)

@@ -16,7 +16,6 @@ from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.budget import Budget
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer.codec import Encryptors
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
@@ -73,7 +72,7 @@ class StagedThreads(TransferThreads):
             staging,
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
-            encryptors=Encryptors(load_threads, compress=settings.compression == "zstd"),
+            compress=settings.compression == "zstd",
             keepers=self.keepers,
         )
         prefetchers = {tier: keeper.prefetcher for tier, keeper in zip(context.tiers, self.keepers, strict=True)}
@@ -196,7 +195,6 @@ class StagedThreads(TransferThreads):
         self._load_queue.wake_readers()
 
     def end_waiting(self) -> None:
-        self.save.encryptors.close()
         self._load_queue.give_up_waiting()
         for readers in self._readers:
             readers.give_up_waiting()

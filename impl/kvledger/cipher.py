@@ -1,0 +1,208 @@
+"""Encrypts and authenticates objects with AES-256-GCM, and hides their names. Model: `Sealed`.
+
+An encrypted object is the ciphertext, a random salt, a random nonce, and a tag for each *piece* of the ciphertext
+(`docs/internals/formats.md`). A piece fits into the processor's cache, and a rank of another tensor parallel size decrypts
+only the pieces with its heads. An object of format 4 is a single piece.
+
+Each object has its own AES key, which depends on the salt and on the object's whole name. The random bytes come from the
+kernel, so a fork or a restart repeats nothing.
+
+Others can read and write the memory of encrypted bytes at any time. AES-GCM may look at a byte twice, so it never touches that
+memory. Each piece goes through a buffer of this thread.
+"""
+
+import ctypes
+import os
+import struct
+import threading
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+SALT_BYTES, NONCE_BYTES, TAG_BYTES = 20, 12, 16
+ENCRYPTION_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
+"""What encryption adds to an object of one piece."""
+PIECE_BYTES = 512 << 10
+"""Part of format 5."""
+DIGEST_BYTES = 24
+QUICK_COPY_BYTES = 128 << 10
+"""A copy of at most this size keeps the interpreter lock, because it takes less time than getting that lock back."""
+
+_ONE_PIECE = f"kvl{ENCRYPTED}@"
+_PLACE = struct.Struct("<II")
+_WRITABLE = 0x200
+_view = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
+    ("PyMemoryView_FromMemory", ctypes.pythonapi)
+)
+
+Range = tuple[int, int, int]
+"""The address to which some plain bytes go, their size, and their offset in the object."""
+
+
+class Shape(NamedTuple):
+    """How an object of `size` plain bytes is cut into pieces."""
+
+    size: int
+    piece_bytes: int
+
+    @classmethod
+    def of(cls, key: str, size: int) -> "Shape":
+        return cls(size, max(1, size) if key.startswith(_ONE_PIECE) else PIECE_BYTES)
+
+    @classmethod
+    def of_stored(cls, key: str, stored_bytes: int) -> "Shape | None":
+        """None if no encrypted object has this size."""
+        with_tags = stored_bytes - SALT_BYTES - NONCE_BYTES
+        pieces = 1 if key.startswith(_ONE_PIECE) else -(-with_tags // (PIECE_BYTES + TAG_BYTES))
+        shape = cls.of(key, with_tags - pieces * TAG_BYTES)
+        return shape if shape.size > 0 and shape.stored_bytes == stored_bytes else None
+
+    @property
+    def pieces(self) -> int:
+        return -(-self.size // self.piece_bytes)
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.size + SALT_BYTES + NONCE_BYTES + TAG_BYTES * self.pieces
+
+    def by_piece(self, ranges: Iterable[Range]) -> dict[int, list[Range]]:
+        """The ranges, cut at the pieces' ends. An offset now counts from its piece. Raises ValueError."""
+        found: dict[int, list[Range]] = {}
+        for address, size, offset in ranges:
+            if not 0 <= offset < offset + size <= self.size:
+                raise ValueError(f"{size} bytes from offset {offset} on are not within an object of {self.size} bytes")
+            for begin in range(offset - offset % self.piece_bytes, offset + size, self.piece_bytes):
+                first, end = max(begin, offset), min(begin + self.piece_bytes, offset + size)
+                part = address + first - offset, end - first, first - begin
+                found.setdefault(begin // self.piece_bytes, []).append(part)
+        return found
+
+    def needed_for(self, ranges: Iterable[Range]) -> list[range]:
+        """The stored bytes that `Cipher.decrypt` reads for these ranges, in the fewest stretches."""
+        begins = [index * self.piece_bytes for index in sorted(self.by_piece(ranges))]
+        pieces = [range(begin, min(begin + self.piece_bytes, self.size)) for begin in begins]
+        stretches: list[range] = []
+        for one in (*pieces, range(self.size, self.stored_bytes)):
+            is_joined = stretches and stretches[-1].stop == one.start
+            stretches.append(range(stretches.pop().start, one.stop) if is_joined else one)
+        return stretches
+
+
+class _Scratch(threading.local):
+    """Private memory that each thread reuses. New memory for each piece would cost as much as the cipher."""
+
+    def __init__(self) -> None:
+        self._size = 0
+
+    def of(self, size: int) -> tuple[int, memoryview]:
+        if self._size < size:
+            memory = np.empty(size, np.uint8)
+            self._size, self._memory = size, (memory.ctypes.data, memory.data)
+        return self._memory
+
+
+_encrypted, _plain = _Scratch(), _Scratch()
+
+
+class Cipher:
+    """Names, encrypts and decrypts the objects of one key space. Each `key` is one of that space. Thread-safe.
+
+    The caller answers for the memory at all addresses. Plain bytes must lie in memory that nobody else can reach.
+    """
+
+    def __init__(self, keys: KeySpace) -> None:
+        # Imported only here, because the pack of `scripts/gpu-check.sh` runs a plain rank without this library.
+        from cryptography.exceptions import InvalidTag
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+        self._aes, self._invalid_tag = AESGCM, InvalidTag
+        self._secret, *old = keys.memory_secrets
+        self._old = old[0] if old else self._secret
+        self._old_mark = keys.old_secret_mark
+
+    def names(self, keys: Iterable[str]) -> list[str]:
+        """The name of each object in the store's memory. The commands can still read its namespace and its shard."""
+        names: list[str] = []
+        for (start, is_old), alike in groupby(keys, lambda key: (key.rpartition("@")[0], self._is_old(key))):
+            if start.startswith(_ONE_PIECE):  # these keys are hidden already
+                names += alike
+                continue
+            secret, end = (self._old, -len(self._old_mark)) if is_old else (self._secret, None)
+            digests = secret.hide_blocks(start.rsplit("@", 2)[0], [key[len(start) + 1 : end].encode() for key in alike])
+            hidden = f"kvl{HIDDEN}@{start.partition('@')[2]}@{secret.fingerprint}"
+            names += [hidden + digest[:DIGEST_BYTES].hex() for digest in digests]
+        return names
+
+    def encrypt(self, key: str, name: str, source: int, size: int, target: int) -> int:
+        """Write the encrypted object to `target`, and return its size."""
+        shape, footer = Shape.of(key, size), bytearray(os.urandom(SALT_BYTES + NONCE_BYTES))
+        (aes, nonce), pieces = self._start(key, name, bytes(footer)), shape.pieces
+        plain = _view(source, size, _WRITABLE)
+        address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
+        for index, begin in enumerate(range(0, size, shape.piece_bytes)):
+            piece = plain[begin : begin + shape.piece_bytes]
+            aes.encrypt_into(_nonce(nonce, index), piece, _place(index, pieces), scratch[: len(piece) + TAG_BYTES])
+            _copy(target + begin, address, len(piece))
+            footer += scratch[len(piece) : len(piece) + TAG_BYTES]
+        _view(target + size, len(footer), _WRITABLE)[:] = footer
+        return size + len(footer)
+
+    def decrypt(self, key: str, name: str, source: int, shape: Shape, ranges: Sequence[Range]) -> bool:
+        """`DmaAnything`: whether these ranges of the object at `source` are authentic. If not, nobody may use their bytes.
+
+        A whole object may be decrypted where it lies.
+        """
+        footer = bytes(_view(source + shape.size, shape.stored_bytes - shape.size, _WRITABLE))
+        (aes, nonce), pieces = self._start(key, name, footer), shape.pieces
+        address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
+        for index, parts in shape.by_piece(ranges).items():
+            begin, tag_at = index * shape.piece_bytes, SALT_BYTES + NONCE_BYTES + index * TAG_BYTES
+            size = min(shape.piece_bytes, shape.size - begin)
+            _copy(address, source + begin, size)
+            scratch[size : size + TAG_BYTES] = footer[tag_at : tag_at + TAG_BYTES]  # where the library looks for it
+            plain = parts.pop()[0] if parts[-1][1] == size else _plain.of(size)[0]
+            into = _view(plain, size, _WRITABLE)
+            try:
+                aes.decrypt_into(_nonce(nonce, index), scratch[: size + TAG_BYTES], _place(index, pieces), into)
+            except self._invalid_tag:
+                return False
+            for target, length, offset in parts:
+                _copy(target, plain + offset, length)
+        return True
+
+    def decrypt_whole(self, key: str, name: str, source: int, stored_bytes: int, target: int) -> int:
+        """The size of the plain object, or 0 if these bytes are not authentic."""
+        shape = Shape.of_stored(key, stored_bytes)
+        return shape.size if shape and self.decrypt(key, name, source, shape, [(target, shape.size, 0)]) else 0
+
+    def _is_old(self, key: str) -> bool:
+        return bool(self._old_mark) and self._old_mark in key
+
+    def _start(self, key: str, name: str, footer: bytes) -> tuple["AESGCM", int]:
+        """The object's AES key, and the nonce of its first piece."""
+        secret = self._old if self._is_old(key) else self._secret
+        nonce = int.from_bytes(footer[SALT_BYTES : SALT_BYTES + NONCE_BYTES], "big")
+        return self._aes(secret.cipher_key(footer[:SALT_BYTES], name.encode())), nonce
+
+
+def _nonce(first: int, index: int) -> bytes:
+    return (first ^ index).to_bytes(NONCE_BYTES, "big")
+
+
+def _place(index: int, pieces: int) -> bytes | None:
+    """A piece's associated data, so that nobody can move it or cut it off. The nonce will not do: the store can change that."""
+    return _PLACE.pack(index, pieces) if pieces > 1 else None
+
+
+def _copy(target: int, source: int, size: int) -> None:
+    if size <= QUICK_COPY_BYTES:
+        _view(target, size, _WRITABLE)[:] = _view(source, size, _WRITABLE)
+    else:
+        ctypes.memmove(target, source, size)
