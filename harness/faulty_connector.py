@@ -18,6 +18,14 @@ from kvledger.settings.storage import ClientSettings
 DRAWN_CALLS = 10_000
 
 
+class WrappedParts(Parts):
+    """For a `connect_store` that only wraps Mooncake's client. The engine gets its secret as it does without the wrapper."""
+
+    @property
+    def has_own_client(self) -> bool:
+        return False
+
+
 def connect_slow_store(
     settings: ClientSettings, *, name: str, faults: Callable[[str], list[Fault]] = lambda _name: [], **sizes: Any
 ) -> StoreClient:
@@ -30,7 +38,7 @@ def connect_slow_store(
 class SlowConnector(MooncakeLedgerConnector):
     """kvledger on a slow store (`./dev demo --store-delay`)."""
 
-    parts = Parts(connect_store=connect_slow_store)
+    parts = WrappedParts(connect_store=connect_slow_store)
 
 
 class LostReplyError(RuntimeError):
@@ -66,4 +74,4 @@ def drawn(rank: str) -> list[Fault]:
 class ChaoticConnector(MooncakeLedgerConnector):
     """kvledger on a store that is slow and lies (`./dev chaos`)."""
 
-    parts = Parts(connect_store=partial(connect_slow_store, faults=drawn))
+    parts = WrappedParts(connect_store=partial(connect_slow_store, faults=drawn))

@@ -74,6 +74,8 @@ class Plan:
 
     def kv_transfer_config(self, store_address: str) -> dict[str, Any]:
         """What a user writes after ``--kv-transfer-config``, with the run's own store."""
+        from harness.store_secret import store_secret  # --help works before kvledger is installed
+
         by_address = {"mode": "standalone-store", "master_server_address": store_address}
         by_folder = {"embedded_dir": self.local_store, "global_segment_size": SEGMENT_BYTES}
         extra: dict[str, Any] = {
@@ -84,6 +86,8 @@ class Plan:
             "trace_dir": self.trace_dir,
             "transfer_mode": self.transfer_mode or "auto",
         }
+        if not self.local_store:
+            extra["store_secret"] = store_secret(extra | self.extra)
         config: dict[str, Any] = {"kv_role": "kv_both", "kv_connector_extra_config": extra | self.extra}
         connector = self.connector or ("harness.faulty_connector:SlowConnector" if self.store_delay_ms else None)
         if connector is None:

@@ -15,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from harness.children import end_session, start_session
 from harness.plan import ONE_THREAD_PER_RANK
+from harness.store_secret import store_secret
 from kvledger.local_store.ports import free_ports
 from kvledger.observe.metrics import PREFIX
 
@@ -95,7 +96,11 @@ def ledger(master_address: str, role: str = "kv_both") -> dict[str, Any]:
     return {
         "kv_connector": "MooncakeLedgerConnector",
         "kv_role": role,
-        "kv_connector_extra_config": {"master_server_address": master_address, "mode": "standalone-store"},
+        "kv_connector_extra_config": {
+            "master_server_address": master_address,
+            "mode": "standalone-store",
+            "store_secret": store_secret(),
+        },
     }
 
 

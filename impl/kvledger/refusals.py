@@ -17,7 +17,7 @@ from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import is_inherited
 from kvledger.settings.config import Settings
 from kvledger.settings.place import settings_here
-from kvledger.settings.secret_file import check_can_encrypt
+from kvledger.settings.secret_file import check_can_encrypt, check_secret_is_chosen
 from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat
 from kvledger.without_store import check_not_required
@@ -42,6 +42,8 @@ def check_before_weights(vllm_config: "VllmConfig", own: "KVTransferConfig", con
     if is_child and not any(token_data_features(vllm_config)):  # with such a feature, the engine loads nothing
         check_transfer_config(vars(vllm_config.kv_transfer_config), vllm.__version__, loads=settings.enable_lookup)
     needs_no_secret = is_idle or getattr(connector.parts, "has_own_client", True)  # `parts` may be a property
+    if not needs_no_secret:
+        check_secret_is_chosen(settings)
     if not is_idle:
         check_hits_are_right(vllm_config)
     if _ranks_are_like_this_process(vllm_config):

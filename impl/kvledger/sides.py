@@ -33,6 +33,7 @@ from kvledger.identity.ranks import Ranks
 from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.rejoin import rejoining
+from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.metadata import RankHandshake
 from kvledger.mooncake.host.addresses import master_identity
 from kvledger.observe import state
@@ -49,7 +50,7 @@ from kvledger.scheduler.build import make_scheduler_side
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.place import HostId, Joined, check_one_store, check_store_is_here, settings_here
 from kvledger.settings.releases import check_vllm
-from kvledger.settings.secret_file import check_can_encrypt, permission_warnings, read_secrets
+from kvledger.settings.secret_file import check_can_encrypt, check_secret_is_chosen, permission_warnings, read_secrets
 from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import check_transfer_config, moves_nothing
 from kvledger.vllm_glue import compat, reach
@@ -159,6 +160,8 @@ class Sides:
         self.settings = settings = settings_here(transfer.kv_connector_extra_config, os.environ)
         self._moves_nothing = moves_nothing(settings, transfer)
         self._needs_no_secret = self._moves_nothing or self._parts.has_own_client
+        if not self._needs_no_secret:
+            check_secret_is_chosen(settings)
         check_can_encrypt(settings, only_with_file=self._needs_no_secret)  # a bad file shall not start a store first
         self._secrets = read_secrets(settings)
         self.loads = settings.enable_lookup and allows_loads(self._vllm_config)
@@ -185,6 +188,8 @@ class Sides:
         self._facts = self._find_facts()
         self._self_test_bytes = batch_bytes(settings, self._plan.num_ranks)
         self.storage = self._find_storage()
+        if settings.store_secret_file is not None or not self._needs_no_secret:
+            self.storage = with_store_secrets(self.storage, self.attachment)
         self.joined = Joined(self.storage.master, self.storage.is_local, HostId.here())
         check_sleep_mode(vllm_config, is_direct=self.storage.is_direct, tells=compat.tells_of_sleep())
         if not self._moves_nothing:

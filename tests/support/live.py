@@ -2,12 +2,14 @@
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import re
+import shutil
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import numpy as np
 import torch
@@ -16,12 +18,14 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import FaultyStore
-from kvledger.assembly import Parts
+from harness.faulty_connector import WrappedParts
+from harness.store_secret import store_secret
 from kvledger.cache.layers import PLACE_BYTES
-from kvledger.cipher import ENCRYPTION_BYTES
+from kvledger.cipher import ENCRYPTION_BYTES, Cipher
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.keys import KeySpace, parse_key
+from kvledger.keys import COMPRESSED, HIDDEN, KeySpace, parse_key
 from kvledger.local_store.attachment import LocalStore
+from kvledger.local_store.own_secret import FILE_NAME
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.secret import Secret
@@ -56,7 +60,7 @@ class FaultyConnector(MooncakeLedgerConnector):
 
     clients: ClassVar[dict[str, FaultyStore]]
     """By name ("lookup", "rank0", ...), of the engine that is being built."""
-    parts = Parts(connect_store=connect_faulty_store, record_fence=StreamFence)  # type: ignore[arg-type]
+    parts = WrappedParts(connect_store=connect_faulty_store, record_fence=StreamFence)  # type: ignore[arg-type]
 
 
 class LiveEngine(Engine):
@@ -122,8 +126,37 @@ class LiveEngine(Engine):
 
     def forget_objects(self) -> None:
         """Remove this engine's objects from the store's memory. Their files stay."""
-        assert self.clients["rank0"]._inner.remove_by_prefix(self.connector.scheduler_side.keys.prefix(), force=True)
+        assert self.clients["rank0"]._inner.remove_by_prefix(self._stored(self.key_space.prefix()), force=True)
         assert self.stored_keys() == []
+
+    @property
+    def key_space(self) -> KeySpace:
+        return cast("KeySpace", self.connector.scheduler_side.keys)
+
+    def names_of(self, keys: Iterable[str]) -> list[str]:
+        """How the store's memory, and so each of `clients`, knows these keys. Tiers know the keys themselves."""
+        return Cipher(self.key_space).names(keys) if self.key_space.store_secrets else list(keys)
+
+    def key_of(self, name: str) -> str:
+        """Undo `names_of`. The hash is empty if no request of this engine has had that block."""
+        if not name.startswith(f"kvl{HIDDEN}@"):
+            return name
+        start = name.partition("@")[2].rpartition("@")[0]
+        for number in dict.fromkeys((self.format, *range(COMPRESSED + 1))):
+            known = self._keys_by_name.setdefault((number, start, len(self.names)), {})
+            if not known:
+                keys = [f"kvl{number}@{start}@{one.hex()}" for one in self.names]
+                known.update(zip(self.names_of(keys), keys, strict=True))
+            if name in known:
+                return known[name]
+        return f"kvl{self.format}@{start}@"
+
+    @functools.cached_property
+    def _keys_by_name(self) -> dict[tuple[int, str, int], dict[str, str]]:
+        return {}
+
+    def _stored(self, prefix: str) -> str:
+        return f"kvl{HIDDEN}@{prefix.partition('@')[2]}" if self.key_space.store_secrets else prefix
 
     # -- what must hold ----------------------------------------------------
 
@@ -151,15 +184,15 @@ class LiveEngine(Engine):
         assert all(rank.connector.rank_side.wait_idle(0.0) for rank in self.ranks)
 
     def stored_keys(self) -> list[str]:
-        """Keys of this engine's key space in the store, of every epoch of it."""
+        """The names of the objects of this engine's key space in the store, of every epoch of it. See `key_of`."""
         namespace = self.connector.snapshot()["namespace"]
         space = KeySpace(namespace=namespace, cache_prefix=self.cache_prefix, format=self.format, secrets=self.secrets)
-        start = space.prefix().removesuffix("@")
+        start = self._stored(space.prefix()).removesuffix("@")
         return [k for k in list_keys(self.store.metrics_port) if k.startswith(start) and not NOTE.search(k)]
 
     def hash_in(self, key: str) -> bytes:
         """vLLM's hash of the block of a key. With a secret it is empty if no request of this engine has had that block."""
-        shown = parse_key(key).block_hash
+        shown = parse_key(self.key_of(key)).block_hash
         if not self.secrets:
             return shown
         hidden = self.secrets[0].hide_blocks(key.rsplit("@", 3)[0], self.names)
@@ -180,7 +213,7 @@ class LiveEngine(Engine):
             layers = [layer for layer in writer.places_of(rank) if layer in group]
             mine, width = writer.heads_of(rank, group[0]), writer.rank_heads
             size = width * (len(layers) * self.shape.slots * 8 or PLACE_BYTES)
-            size += 0 if key.startswith(("kvl0", "kvl1")) else 16 * (width if parsed.shards else 1)
+            size += 0 if self.key_of(key).startswith(("kvl0", "kvl1")) else 16 * (width if parsed.shards else 1)
             is_whole = self._read(key, buffer, size)
             by_layer, by_head = itertools.product(layers, mine), ((x, head) for head in mine for x in layers)
             right = [
@@ -197,11 +230,12 @@ class LiveEngine(Engine):
     def _read(self, key: str, buffer: torch.Tensor, size: int) -> bool:
         """Whether `buffer` now begins with the plain object, and the object has this size."""
         reader = self.clients["rank0"]._inner
-        if not self.secrets:
+        secrets = self.key_space.memory_secrets
+        if not secrets:
             return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
         (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + ENCRYPTION_BYTES]])
         row = buffer.numpy().view(np.uint8)
-        return arrived > 0 and unpack(row[:size], decrypt(self.secrets[0], key, row[:arrived].copy(), row))
+        return arrived > 0 and unpack(row[:size], decrypt(secrets[0], key, row[:arrived].copy(), row))
 
     def _writer_of(self, key: Any) -> tuple[Shape, int]:
         """The shape of the engine that has stored an object, and the first rank that holds its bytes."""
@@ -241,6 +275,7 @@ def live_engine(
         "shutdown_timeout_s": 5.0,
         "lookup_wait_s": 0.5,
         "cache_prefix": cache_prefix,
+        "store_secret": store_secret(settings),
         **settings,
     }
     clients: dict[str, FaultyStore] = {}
@@ -256,6 +291,19 @@ def live_engine(
 
 
 def on_embedded(folder: Path, **more: Any) -> Callable[[dict[str, Any]], dict[str, Any]]:
-    """`around` for an engine without a master's address: kvledger finds the store by its folder."""
+    """`around` for an engine without a master's address: kvledger finds the store by its folder, and takes its own secret.
+
+    A store that has no secret yet gets the one of the engines that name its master, so that all of them share.
+    """
+    with contextlib.suppress(OSError):
+        Path(folder).mkdir(mode=0o700, parents=True, exist_ok=True)
+        if not Path(folder, FILE_NAME).exists():
+            shutil.copy(store_secret(), Path(folder, FILE_NAME))
     own = {"embedded_dir": str(folder), "global_segment_size": "32MiB", **more}
-    return lambda extra: {k: v for k, v in extra.items() if k not in ("master_server_address", "mode")} | own
+
+    def around(extra: dict[str, Any]) -> dict[str, Any]:
+        is_default = extra["store_secret"] == store_secret(extra)
+        left_out = ("master_server_address", "mode", *["store_secret"] * is_default)
+        return {name: value for name, value in extra.items() if name not in left_out} | own
+
+    return around

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from harness.store_secret import store_secret
 from kvledger.local_store.master import end_master, start_master
 from kvledger.mooncake.native import MooncakeClient
 from tests.support import clients
@@ -21,7 +22,11 @@ class TenantStore(NamedTuple):
     def values(self, tenant_id: str | None) -> dict[str, Any]:
         """The settings of an engine of this tenant. None leaves `tenant_id` unset."""
         values = {"master_server_address": self.master_address, "master_http": f"127.0.0.1:{self.metrics_port}"}
-        return values | {"mode": "standalone-store"} | ({} if tenant_id is None else {"tenant_id": tenant_id})
+        return (
+            values
+            | {"mode": "standalone-store", "store_secret": store_secret()}
+            | ({} if tenant_id is None else {"tenant_id": tenant_id})
+        )
 
     def client(self, tenant_id: str) -> contextlib.AbstractContextManager[MooncakeClient]:
         return _closing(clients.connect(storage_of(self.values(tenant_id)).client(), name="test"))

@@ -21,7 +21,8 @@ from tests.unit.refusals import refuses
 pytestmark = pytest.mark.vllm_interface
 
 OWN = {"kv_connector": plugin.NAME, "kv_role": "kv_both"}
-MASTER = {"master_server_address": "127.0.0.1:1"}
+NO_CHOICE = {"master_server_address": "127.0.0.1:1"}
+MASTER = NO_CHOICE | {"store_secret": "off"}
 MLA = {"model_type": "deepseek_v2", "kv_lora_rank": 32, "qk_rope_head_dim": 16}
 """vLLM decides on MLA by these fields. The architecture stays, so no further model class is imported."""
 
@@ -109,6 +110,13 @@ def test_mla_on_a_cpu_is_refused_only_if_the_engine_would_use_the_store(configur
     [
         (own(cache_prefx="a"), "cache_prefx"),
         (own(secret_file="/no/such/file"), "secret_file"),
+        (own(store_secret="/no/such/file"), "store_secret"),
+        (own(**NO_CHOICE), "store_secret"),
+        (own(start_without_store=True, **NO_CHOICE), "store_secret"),
+        (own(transfer_mode="direct", **NO_CHOICE), "store_secret"),
+        (together(OTHER, own(**NO_CHOICE)), "store_secret"),
+        (subclass("OwnFence", **NO_CHOICE), "store_secret"),
+        (subclass("OwnClient", store_secret="/no/such/file"), "store_secret"),
         (own(protocol="efa", **MASTER), "protocol"),
         (under_multi_connector(OWN), "kv_load_failure_policy"),
         (under_multi_connector(own(cache_prefx="a"), kv_load_failure_policy="recompute"), "cache_prefx"),
@@ -128,6 +136,8 @@ def test_a_wrong_setting_is_refused_without_cuda_graphs_too(configure, transfer,
     [
         (subclass("OwnClient", **NO_DEVICE), {}),
         (subclass("PartsOnDemand", **NO_DEVICE), {}),
+        (subclass("OwnClient", **NO_CHOICE), {}),
+        (own(enable_lookup=False, **NO_CHOICE) | {"kv_role": "kv_consumer"}, {}),
         (subclass("OwnConstructor", **NO_DEVICE), {}),
         (subclass("OwnConstructor", **NO_FILE), {}),
         (subclass("OwnSettings", a_setting_of_its_own=1), {}),
@@ -140,6 +150,15 @@ def test_a_wrong_setting_is_refused_without_cuda_graphs_too(configure, transfer,
 )
 def test_nothing_is_refused_that_the_engine_may_never_use(configure, transfer, arguments):
     configure(transfer, **arguments)
+
+
+def test_the_file_of_the_in_tree_connector_needs_a_choice_of_secret_too(configure, tmp_path, monkeypatch):
+    (tmp_path / "mooncake.json").write_text(json.dumps(NO_CHOICE))
+    monkeypatch.setenv("MOONCAKE_CONFIG_PATH", str(tmp_path / "mooncake.json"))
+    with refuses("store_secret", naming="\n    export KVLEDGER_STORE_SECRET=off"):
+        configure()
+    monkeypatch.setenv("KVLEDGER_STORE_SECRET", "off")
+    configure()
 
 
 def test_a_child_that_may_not_load_needs_no_policy_for_failed_loads(configure, monkeypatch):

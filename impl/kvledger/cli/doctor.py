@@ -23,6 +23,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, ParamSpec
 
 from kvledger import __version__
@@ -50,7 +51,13 @@ from kvledger.settings.config import Settings
 from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.paths import folder_path
 from kvledger.settings.releases import check_mooncake, check_vllm
-from kvledger.settings.secret_file import check_can_encrypt, permission_warnings, read_secrets, read_store_secrets
+from kvledger.settings.secret_file import (
+    check_can_encrypt,
+    check_secret_is_chosen,
+    permission_warnings,
+    read_secrets,
+    read_store_secrets,
+)
 from kvledger.settings.secret_text import without_secrets
 from kvledger.settings.storage import Storage
 from kvledger.settings.transfer_config import (
@@ -58,6 +65,7 @@ from kvledger.settings.transfer_config import (
     check_transfer_config,
     children_of,
     expandable_variable,
+    moves_nothing,
     ours,
     read_config,
     settings_in,
@@ -176,6 +184,8 @@ def without_vllm(config: dict[str, Any], environ: Mapping[str, str], model: str 
     settings = settings_in(config, environ)
     yield Finding(True, _VALID)
     yield from _beside_others(config, settings)
+    if not moves_nothing(settings, SimpleNamespace(kv_role=ours(config).get("kv_role"))):
+        check_secret_is_chosen(settings)
     yield from secret(settings)
     yield from _expandable_segments(config, settings, environ)
     yield _block_hashes(environ)

@@ -253,6 +253,7 @@ def build_keys(
         reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
         reads_tenantless=settings.read_tenantless,
         secrets=secrets,
+        store_secrets=storage.store_secrets,
     )
 
 

@@ -29,7 +29,7 @@ class Sharing:
     def news(self, epoch: str, *, has_own_epoch: bool) -> Figures:
         """Nothing while the epoch stays. A new epoch has a new series of `info`, and the old series becomes 0."""
         prefix = self._keys.prefix(epoch).removesuffix("@").replace(metrics.SEPARATOR, r"\t")
-        secret, old_secret, *_ = [*(one.fingerprint for one in self._keys.secrets), "", ""]
+        secret, old_secret, *_ = [*(one.fingerprint for one in self._keys.memory_secrets), "", ""]
         before = self._told
         self._told = metrics.INFO.series(
             self._keys.namespace, __version__, self.hash_seed, prefix, secret, old_secret, self._group(epoch)
@@ -50,14 +50,14 @@ class Sharing:
 
 def say_secrets(storage: Storage, keys: KeySpace, *, saves: bool) -> None:
     """Log the fingerprints of the secrets that encrypt and decrypt the objects, or why there is none."""
-    if not keys.secrets:
-        if saves and storage.settings.store_secret == OFF:
+    if not keys.memory_secrets:
+        if saves:
             logger.warning(
                 "kvledger: this engine saves KV unencrypted, because %s; anyone who can reach the store can read and forge it",
                 _why_plain(storage),
             )
         return
-    new, *old = (secret.fingerprint for secret in keys.secrets)
+    new, *old = (secret.fingerprint for secret in keys.memory_secrets)
     if keys.secrets:
         more = f"the store knows this namespace as {keys.name(secret=keys.secrets[0])}"
     else:
