@@ -35,7 +35,7 @@ GETTER = "_property_"
 LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "batches", "codec", "into_blocks")
 """These modules are tested together, by whole loads, saves and copies between tiers."""
 LOAD_TESTS = ("loads", "load_paths", "tier_loads", "batch", "encrypted_transfers", "mixtures", "upgrade")
-SAVE_TESTS = ("staged_save", "encryptors", "tier_copies")
+SAVE_TESTS = ("staged_save", "tier_copies")
 FURTHER_TESTS = {
     "send_queue": ("staged_save",),
     "staged": ("staged_save", "staged_nan", "encrypted_transfers"),

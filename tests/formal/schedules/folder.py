@@ -17,8 +17,7 @@ class DiskTier(Tier):
 
     def add(self, block):
         """The lookup has found the block here. Now and then its file is gone since, or is wrong."""
-        right = self.store.right(block)
-        wrong = [right[:-9], bytes(len(right)), *self.store.forgeries(block)]
+        right, wrong = self.store.files(block)
         if (data := self.rng.choices([right, None, *wrong], weights=[16, 3, *[1] * len(wrong)])[0]) is not None:
             self.files[block] = data
 
@@ -31,7 +30,7 @@ class DiskTier(Tier):
     def _read(self, key, row, address):
         block, odds = block_of(key), self.store.odds
         self.run.check_call()
-        transfer = Transfer("file", block, address, self.run.turns.current.number)
+        transfer = Transfer("file", block, address, address, self.run.turns.current.number)
         self.store.moving.append(transfer)
         self.run.turns.sleep(self.rng.uniform(0, 2 * HANG_S if self.rng.random() < 2 * odds else 0.03))
         self.store.moving.remove(transfer)
@@ -41,10 +40,9 @@ class DiskTier(Tier):
             return OSError(errno.EIO, "the seed says so")
         data = self.files[block]
         row[: len(data)] = data
-        self.run.recorder.read_into_row(transfer.address, block, self.store.right(block))
         return len(data)
 
     def remove(self, key):
         self.run.check_call()
-        if self.files.pop(block_of(key)) == self.store.right(block_of(key)):
+        if self.files.pop(block_of(key)) == self.store.files(block_of(key))[0]:
             self.run.wrong(f"the right file of block {block_of(key)} is deleted")

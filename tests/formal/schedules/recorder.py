@@ -2,8 +2,7 @@
 
 The recorder judges nothing: it names each step where the code takes it, and TLC decides whether the model allows the step.
 A slot of the model is one row of staging memory. The row counts as taken from its first use on.
-With a secret, the private row of a load is a slot too: opening an object is `ReadShared`, because others can change the source.
-The private row of a save and the staging row that gets its encrypted object are one slot.
+With a secret, a row and the buffer in which its ciphertext travels are one slot.
 """
 
 import contextlib
@@ -12,13 +11,12 @@ import functools
 from collections import defaultdict
 from unittest import mock
 
+from kvledger.local_store.encrypted_memory import EncryptedLocated
 from kvledger.local_store.shared_memory import Located
 from kvledger.protocol import Kind, Life, RankLedger
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
-from kvledger.worker.memory.private_rows import PrivateRows
 from kvledger.worker.memory.staging import StagingArea
-from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.save.staged import StagedSave
@@ -56,12 +54,6 @@ class Recorder:
         self._rows: dict[int, str] = {}
         """For each row in use: "taken", "checked" or "quarantine"."""
         self._row_of: dict[int, int] = {}
-        self._private_slots = []
-        """They stay allocated, so that no other rows get their addresses."""
-        self._private_rows: dict[int, int] = {}
-        """The number of each private row, by its address."""
-        self._encrypted_into: dict[int, int] = {}
-        """For each block of an encrypted save: the address of its staging row."""
         self._gathered: defaultdict[int, list[int]] = defaultdict(list)
         self._copying: set[int] = set()
         for owner, name, wrapper in (
@@ -75,9 +67,8 @@ class Recorder:
             (StagedSave, "gather", lambda real, job, fence: self._piece(job.block_ids, real, job, fence)),
             (StagingArea, "give_back", functools.partial(self._let_go, "Release")),
             (StagingArea, "quarantine", functools.partial(self._let_go, "Quarantine")),
-            (PrivateRows, "slot", self._private_slot),
-            (StagedSave, "_copy_and_encrypt", self._copy_and_encrypt),
             (Located, "read", self._read),
+            (EncryptedLocated, "read", self._read),
             (OnePass, "load", self._load),
             (OnePass, "load_rows", self._load_rows),
             (OnePass, "save", lambda real, ids, slot, *rest: self._gather(slot.address, real, ids, slot, *rest)),
@@ -86,9 +77,6 @@ class Recorder:
             (CacheLayout, "clear", self._clear),
         ):
             exits.enter_context(around(owner, name, wrapper))
-        exits.enter_context(
-            mock.patch.object(codec, "decrypt_object", functools.partial(self._open, codec.decrypt_object))
-        )
 
     @property
     def _thread(self):
@@ -171,16 +159,7 @@ class Recorder:
         for number, area in enumerate(self.run.areas):
             if 0 <= (offset := address - area.buffer.data_ptr()) < area.buffer.nbytes:
                 return 1 + number * ROWS_PER_AREA + offset // self.run.row_bytes
-        return self._private_rows.get(address, SHARED_MEMORY)
-
-    def _private_slot(self, real, *arguments, **options):
-        slot = real(*arguments, **options)
-        if slot.address not in self._private_rows:
-            self._private_slots.append(slot)
-            for row in range(len(slot.rows)):
-                address = slot.address + row * slot.pitch  # a call of the rank's code could let another thread run
-                self._private_rows[address] = 1 + 2 * ROWS_PER_AREA + len(self._private_rows)
-        return slot
+        return SHARED_MEMORY
 
     def _use(self, address, block):
         row = self._row_of[block] = self._row(address)
@@ -199,39 +178,27 @@ class Recorder:
                     self._rows[row] = "quarantine"
         real(slot)
 
-    def read_into_row(self, address, block, right):
-        self._filled(address, block, is_right=ctypes.string_at(address, len(right)) == right)
-
-    def _filled(self, address, block, *, is_right):
+    def _filled(self, address, block, right):
+        is_right = ctypes.string_at(address, len(right)) == right
         row = self._use(address, block)
         self._rows[row] = "checked" if is_right else "taken"
         self.emit("ReadShared", self._thread, row, block if is_right else JUNK)
 
     def _read(self, real, key, address, *arguments):
         size = real(key, address, *arguments)
-        self.read_into_row(address, block_of(key), self.run.store.right(block_of(key)))
+        self._filled(address, block_of(key), self.run.store.content(block_of(key)))
         return size
-
-    def _open(self, real, secret, key, encrypted, row):
-        opened, block = real(secret, key, encrypted, row), block_of(key)
-        self._filled(row.ctypes.data, block, is_right=opened and row[:KV_BYTES].tobytes() == kv(block))
-        return opened
-
-    def _copy_and_encrypt(self, real, batch, *arguments):
-        for row, position in enumerate(batch.positions):
-            self._encrypted_into[batch.job.block_ids[position]] = batch.slot.pointer(row)[0]
-        real(batch, *arguments)
 
     def _load_rows(self, real, objects, slot, checksum, keys):
         right = real(objects, slot, checksum, keys)
         for row, block in enumerate(map(block_of, keys)):
-            self.read_into_row(slot.pointer(row)[0], block, kv(block))
+            self._filled(slot.pointer(row)[0], block, kv(block))
         return right
 
     def _gather(self, address, real, blocks, *arguments):
         real(blocks, *arguments)
         for index, block in enumerate(blocks):
-            row = self._use(self._encrypted_into.get(block, address + index * self.run.row_bytes), block)
+            row = self._use(address + index * self.run.row_bytes, block)
             self._gathered[self._thread].append(row)
             self.emit("Gather", self._thread, row)
 
@@ -240,15 +207,15 @@ class Recorder:
     def call(self, transfers):
         for one in transfers:
             if one.kind == "get":
-                self._use(one.address, one.block)
+                self._use(one.row, one.block)
         for one in transfers:
-            self.emit("Call", one.thread, self._row(one.address), one.kind)
+            self.emit("Call", one.thread, self._row(one.row), one.kind)
 
     def time_out(self, transfer):
-        self.emit("TimeOut", self._row(transfer.address))
+        self.emit("TimeOut", self._row(transfer.row))
 
     def moved(self, one):
-        self.emit("MoveLate" if one.late else "Return", self._row(one.address), one.block if one.arrived else JUNK)
+        self.emit("MoveLate" if one.late else "Return", self._row(one.row), one.block if one.arrived else JUNK)
 
     # -- copies into blocks --------------------------------------------------------
 
@@ -270,6 +237,9 @@ class Recorder:
         return right
 
     def _scatter(self, real, blocks, rows):
+        if not self._on:  # a file may have filled the rows
+            real(blocks, rows)
+            return
         for row in (self._row_of[block] for block in blocks):
             if self._rows.get(row) == "taken":
                 self._rows[row] = "checked"

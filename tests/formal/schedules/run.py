@@ -22,6 +22,8 @@ import torch
 from harness.ranks import BareRank
 from kvledger.keys import CHECKED, COMPRESSED, KeySpace
 from kvledger.local_store import memory_files, shared_memory
+from kvledger.local_store.encrypted_memory import EncryptedMemory
+from kvledger.mooncake.encrypted import encrypted
 from kvledger.protocol import Job, Kind
 from kvledger.runtime.faults import Faults
 from kvledger.settings.loading import load_settings
@@ -55,7 +57,8 @@ from tests.support.watched import for_rank
 IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct send_queue
 save.staged threads.base threads.direct threads.readers threads.staged store.batches store.locations store.shared tier_reads"""
 ELSEWHERE = """runtime.background local_store.memory_server local_store.shared_memory worker.memory.one_pass
-worker.memory.encryption worker.memory.staging worker.side runtime.silence watched_tier"""
+worker.memory.staging worker.side runtime.silence watched_tier cipher local_store.encrypted_memory mooncake.buffers
+mooncake.encrypted tiers.encrypted"""
 CONCURRENT = [*ELSEWHERE.split(), *(f"worker.transfer.{name}" for name in IN_TRANSFER.split())]
 MODULES = [importlib.import_module(f"kvledger.{name}") for name in CONCURRENT]
 """Their threads, locks and clocks are virtual, and a thread may lose its turn at each of their lines."""
@@ -107,6 +110,7 @@ class Run:
 
     modes = MODES
     row_bytes, batch_rows = ROW_BYTES, 2
+    folder_odds = 0.2
     ends_at_a_finding = True
 
     def __init__(self, seed):
@@ -115,7 +119,7 @@ class Run:
         self.turns = Turns(rng, {module.__file__ for module in MODULES})
         self.mode = rng.choice(self.modes)
         self.direct = self.mode == "direct"
-        self.has_folder = not self.direct and rng.random() < 0.2
+        self.has_folder = not self.direct and rng.random() < self.folder_odds
         self.findings: list[str] = []
         self.seen = Counter([self.mode])
         self.areas, self.closed = [], False
@@ -157,21 +161,23 @@ class Run:
             self._add_folder(exits)
         turns.odds_after_lock = self._odds_after_lock
         self.daemon = Daemon(self.store, exits)
-        shared = None
+        settings, self.shared = self._settings(), None
+        client = encrypted(self.store, self.keys, settings, lambda: turns.now)
         if not self.direct and rng.random() < 0.7:
             exits.enter_context(around(shared_memory.SharedMemory, "put", self.daemon.watch))
-            shared = shared_memory.SharedMemory(self.store, self.daemon.connect, "rank")
-            exits.callback(self._close_file, shared)
+            memory = EncryptedMemory if self.keys.memory_secrets else shared_memory.SharedMemory
+            self.shared = memory(client, self.daemon.connect, "rank")
+            exits.callback(self._close_file, self.shared)
             turns.meddle = self.store.churn
         self.rank = BareRank(
-            Storage.at_master(self._settings()),
+            Storage.at_master(settings),
             self.keys,
-            self.store,
+            client,
             {"layer": self._cache},
             BLOCKS + 1,
             clock=lambda: turns.now,
             record_fence=lambda _: self._fence,
-            shared=shared,
+            shared=self.shared,
             load_threads=rng.choice([2, 3]),
         )
         self.side = self.rank.side
@@ -187,6 +193,7 @@ class Run:
         return replace(
             SETTINGS,
             transfer_mode="direct" if self.direct else "staged",
+            compression="zstd" if self.store.compresses else "off",
             staging_bytes=2 * self.rng.choice([4, ROWS_PER_AREA]) * self.row_bytes,
             max_batch_bytes=self.batch_rows * self.row_bytes,
             transfer_timeout_s=60.0 if self.direct else TRANSFER_TIMEOUT_S,  # direct: nothing may outlast this bound
@@ -230,11 +237,11 @@ class Run:
         """A thread that has just got the guard stalls often, so that the job's other threads and the timeouts pass it."""
         return self._guard_stalls if self.turns.current.number in self.recorder.guards else 0.0
 
-    def _slow_copy(self, real, *arguments):
+    def _slow_copy(self, real, *arguments, **options):
         """A copy may take longer than its job may live. The store's memory may change right before and after the copy."""
         self.turns.point(self._copy_stalls, longest_s=2 * TRANSFER_TIMEOUT_S)
         self.turns.meddle()
-        result = real(*arguments)
+        result = real(*arguments, **options)
         self.turns.watch()
         self.turns.meddle()
         if result is not None and self.rng.random() < self.store.odds / 4:
@@ -260,7 +267,7 @@ class Run:
 
     def _give_back(self, real, slot):
         """After the shutdown nobody takes a slot."""
-        if not self.closed and any(0 <= one.address - slot.address < slot.rows.nbytes for one in self.store.moving):
+        if not self.closed and any(0 <= one.row - slot.address < slot.rows.nbytes for one in self.store.moving):
             self.wrong("a slot is given back while a transfer uses it")
         real(slot)
 

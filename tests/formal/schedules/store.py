@@ -12,7 +12,8 @@ import numpy as np
 import torch
 
 from harness.memory_store import read_memory, write_memory
-from kvledger.keys import COMPRESSED, ENCRYPTED, KeySpace
+from kvledger.cipher import Cipher
+from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, KeySpace
 from kvledger.local_store import daemon_socket, memory_files
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.owners import Owner
@@ -34,7 +35,13 @@ INFO = daemon_socket.DaemonInfo(
     pid=1, master_pid=1, master_address="", metrics_port=0, segment_bytes=1, log="", users=[], stays_s=0.0,
     shares_memory=True, endpoints=OWNERS[:1],
 )  # fmt: skip
-ENCRYPTED_KEYS = KeySpace(namespace="n", format=ENCRYPTED, secrets=(Secret(b"new" * 11), Secret(b"old" * 11)))
+SECRETS = Secret(b"new" * 11), Secret(b"old" * 11)
+ENCRYPTED_KEYS = {
+    CHECKED: KeySpace(namespace="n", format=CHECKED, store_secrets=SECRETS),
+    COMPRESSED: KeySpace(namespace="n", format=COMPRESSED, store_secrets=SECRETS),
+    ENCRYPTED: KeySpace(namespace="n", format=ENCRYPTED, secrets=SECRETS),
+}
+"""By format. The first two are those of the default, and the last is that of `secret_file`."""
 
 
 class Death(BaseException):
@@ -61,26 +68,36 @@ def right_object(block, number, *, direct) -> bytes:
 
 
 @functools.cache
-def encrypted_key(block, form) -> str:
-    return form.keys(ENCRYPTED_KEYS, [bytes([block])], shard=0, epoch="")[0]
+def key_and_name(block, number, form) -> tuple[str, str]:
+    """The key of an encrypted object, and its name in the store's memory."""
+    keys = form.keys(ENCRYPTED_KEYS[number], [bytes([block])], shard=0, epoch="")
+    return keys[0], Cipher(ENCRYPTED_KEYS[number]).names(keys)[0]
 
 
 HIDDEN_BLOCKS = {
-    encrypted_key(block, form): block for block in range(1, BLOCKS + 1) for form in ENCRYPTED_KEYS.forms(1)
+    text: block
+    for number, keys in ENCRYPTED_KEYS.items()
+    for form in keys.forms(1)
+    for block in range(1, BLOCKS + 1)
+    for text in key_and_name(block, number, form)
 }
 
 
 def block_of(key) -> int:
-    return HIDDEN_BLOCKS[key] if key.startswith(f"kvl{ENCRYPTED}@") else int(key[-2:], 16)
+    return HIDDEN_BLOCKS.get(key) or int(key[-2:], 16)
 
 
 @dataclass(eq=False)
 class Transfer:
-    """One object of a call. `address` is in the rank's memory. `kind` is "get", "put", "daemon" or "file"."""
+    """One object of a call. `kind` is "get", "put", "daemon" or "file".
+
+    The bytes move at `address` in the rank's memory. That is the staging `row`, or else a buffer for its ciphertext.
+    """
 
     kind: str
     block: int
     address: int
+    row: int
     thread: int
     late: bool = False
     arrived: bool = False
@@ -94,7 +111,7 @@ class Store:
 
     def __init__(self, run, number, odds):
         self.run, self.turns, self.rng, self.odds = run, run.turns, run.turns.rng, odds
-        self.format = number
+        self.format, self.compresses = number, number == COMPRESSED
         self.file = memory_files.create("store", (BLOCKS + 1) * PLACE_BYTES)
         self.memory = memory_files.Mapping(self.file, writable=True)
         self.objects: dict[int, bytes] = {}
@@ -109,12 +126,20 @@ class Store:
         """The object that another engine stores."""
         return right_object(block, self.format, direct=self.run.direct)
 
+    def content(self, block) -> bytes:
+        """What a staging row gets of that object."""
+        return self.right(block)
+
     def is_right_put(self, block, data):
         return data == self.right(block)
 
-    def forgeries(self, _block) -> list[bytes]:
-        """Without a secret, the model assumes that the store computes no checksum."""
-        return []
+    def files(self, block) -> tuple[bytes, list[bytes]]:
+        """The block's right file, and wrong ones. Without a secret, the model assumes that nobody else computes a checksum."""
+        right = self.right(block)
+        return right, [right[:-9], bytes(len(right))]
+
+    def transfer(self, kind, key, address) -> Transfer:
+        return Transfer(kind, block_of(key), address, address, self.turns.current.number)
 
     def add(self, block):
         """Another engine has stored the block. Now and then its object is missing, too short or too long."""
@@ -150,8 +175,8 @@ class Store:
 
     def _call(self, kind, keys, pointers, move):
         self.run.check_call()
-        thread, rng = self.turns.current.number, self.rng
-        transfers = [Transfer(kind, block_of(key), at[0], thread) for key, at in zip(keys, pointers, strict=True)]
+        rng = self.rng
+        transfers = [self.transfer(kind, key, at[0]) for key, at in zip(keys, pointers, strict=True)]
         self.begin(transfers)
         if kind == "get" and any(self._owner(one.block) == "far" for one in transfers):
             self.turns.sleep(max(0.0, self.hung_until - self.turns.now))
@@ -281,8 +306,7 @@ class Daemon:
 
     def watch(self, put, keys, pointers, *arguments, **options):
         """Stands around a rank's `SharedMemory.put`."""
-        thread = self.turns.current.number
-        mine = [Transfer("daemon", block_of(key), at, thread) for key, at in zip(keys, pointers, strict=True)]
+        mine = [self.store.transfer("daemon", key, at) for key, at in zip(keys, pointers, strict=True)]
         self.callers |= {one.block: one for one in mine}
         try:
             return put(keys, pointers, *arguments, **options)

@@ -9,15 +9,16 @@ import pytest
 
 from conformance.tla import tlc
 from scripts.selection import SEED_VARIABLE, seed
-from tests.formal.schedules.encrypted_run import EncryptedRun
+from tests.formal.schedules.encrypted_run import EncryptedRun, SecretFileRun
 from tests.formal.schedules.recordings import refused
 from tests.formal.schedules.run import Run
 from tests.formal.twins.edits import put_in
 
 pytestmark = pytest.mark.starts_first
 
-SCHEDULES, RECORDED = {Run: 250, EncryptedRun: 60}, {Run: 40, EncryptedRun: 15}
-KINDS = pytest.mark.parametrize("kind", SCHEDULES, ids=["unencrypted", "encrypted"])
+SCHEDULES, RECORDED = {Run: 250, EncryptedRun: 60, SecretFileRun: 30}, {Run: 40, EncryptedRun: 15, SecretFileRun: 8}
+NAMED = {"plain": Run, "default": EncryptedRun, "secret_file": SecretFileRun}
+KINDS = pytest.mark.parametrize("kind", NAMED.values(), ids=NAMED)
 FINDS, MOST_TRIES = 3, 400
 """So many seeds must find each wrong version. Any edit changes what a seed does, so a single find could be luck."""
 WRONG = tomllib.loads((Path(__file__).parent / "wrong.toml").read_text(encoding="utf-8"))
@@ -29,11 +30,15 @@ TROUBLE = {
 }  # fmt: skip
 WITH_A_SECRET = {
     "one pass", "as on a GPU", "without the loop", "load DONE", "store DONE", "late load", "encrypted", "encrypted and compressed",
-    "opened from a get", "opened from shared memory", "opened from a file", "opened under the old secret",
-    "opened and decompressed", "refused from a get", "refused from shared memory", "refused from a file",
+    "opened from a get", "opened from shared memory", "opened under the old secret",
+    "opened and decompressed", "refused from a get", "refused from shared memory",
     "get wrong checksum", "read_file wrong checksum", "get TRANSFER_FAIL", "put TRANSFER_FAIL",
 }  # fmt: skip
-MUST_OCCUR = {Run: TROUBLE, EncryptedRun: WITH_A_SECRET}
+MUST_OCCUR = {
+    Run: TROUBLE,
+    EncryptedRun: WITH_A_SECRET,
+    SecretFileRun: WITH_A_SECRET | {"opened from a file", "refused from a file"},
+}
 
 
 def repeat(number):
@@ -76,7 +81,7 @@ def finders(name):
     wrong, found = WRONG[name], []
     with put_in(wrong):
         for number in range(MOST_TRIES):
-            run = EncryptedRun(number) if wrong.get("encrypted") else Run(number)
+            run = NAMED[wrong.get("runs", "plain")](number)
             is_recorded = not (run.seen["shutdown"] or run.has_folder)  # a recording ends at the shutdown
             if (is_recorded or "refused" not in wrong) and any(wrong["finding"] in finding for finding in run.findings):
                 found.append(run)
@@ -106,7 +111,7 @@ def test_several_schedules_find_a_wrong_version(name):
 @pytest.mark.long
 def test_the_model_follows_the_right_code_and_refuses_wrong_versions(tmp_path):
     """One run of TLC serves both."""
-    right = first(RECORDED[Run], right_runs(Run)[1]) | first(RECORDED[EncryptedRun], right_runs(EncryptedRun)[1])
+    right = {key: one for kind in RECORDED for key, one in first(RECORDED[kind], right_runs(kind)[1]).items()}
     wrong = {name: finders(name)[0].recorder.events for name in WRONG if "refused" in WRONG[name]}
     events = refused([*right.values(), *wrong.values()], tmp_path)
     assert_followed(right, events)

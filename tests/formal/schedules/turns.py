@@ -161,6 +161,7 @@ class Turns:
                 Event=partial(Event, self),
                 Thread=partial(Thread, self),
                 get_ident=lambda: self.current.number,
+                local=threading.local,
             ),
             "time": SimpleNamespace(sleep=self.sleep),
             "real_time": lambda: self.now,
