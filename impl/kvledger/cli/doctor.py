@@ -47,6 +47,7 @@ from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, la
 from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
+from kvledger.runtime import place
 from kvledger.settings.config import Settings
 from kvledger.settings.consistency import check_storage_node
 from kvledger.settings.paths import folder_path
@@ -70,7 +71,6 @@ from kvledger.settings.transfer_config import (
     read_config,
     settings_in,
 )
-from kvledger.tiers.disk import place
 
 SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""

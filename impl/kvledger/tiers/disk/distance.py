@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Generic, TypeVar, cast
 
+from kvledger.runtime import place
 from kvledger.runtime.clock import running_time
-from kvledger.tiers.disk import place
 
 DISTANT_S = 100e-6
 """A local file system answers within a few microseconds, and there more threads would only cost time."""

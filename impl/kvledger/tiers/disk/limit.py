@@ -18,9 +18,9 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from kvledger.ageing import in_the_past
+from kvledger.runtime.access import Access
 from kvledger.runtime.clock import real_time
 from kvledger.tiers.disk import layout
-from kvledger.tiers.disk.access import Access
 from kvledger.tiers.disk.candidates import Candidate, Candidates
 from kvledger.tiers.disk.distance import Call, Distance
 from kvledger.tiers.disk.layout import SUBFOLDERS

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from kvledger.runtime.access import Access
 from kvledger.runtime.clock import running_time
-from kvledger.tiers.disk.access import Access
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.0002, 0.01
 

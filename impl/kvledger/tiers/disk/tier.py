@@ -17,9 +17,10 @@ from functools import cached_property
 from pathlib import Path
 
 from kvledger.errors import ConfigError
+from kvledger.runtime import place
+from kvledger.runtime.access import Access
 from kvledger.runtime.clock import real_time
-from kvledger.tiers.disk import layout, place
-from kvledger.tiers.disk.access import Access
+from kvledger.tiers.disk import layout
 from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.tiers.disk.distance import Call, Distance, Helpers
 from kvledger.tiers.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP

@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from kvledger.tiers.disk import candidates, place
+from kvledger.runtime import place
+from kvledger.tiers.disk import candidates
 from kvledger.tiers.disk.tier import DiskTier, Stored
 from kvledger.tiers.disk.usage import OWN_BYTES, cost
 

@@ -21,8 +21,8 @@ import pytest
 
 from kvledger.cli import disk_check
 from kvledger.errors import ConfigError
+from kvledger.runtime import place
 from kvledger.runtime.background import call_in_thread
-from kvledger.tiers.disk import place
 from kvledger.tiers.disk import tier as module
 from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.tier import DiskTier
