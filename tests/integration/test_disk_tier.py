@@ -1,6 +1,7 @@
 """The folder through the real connector, behind vLLM's scheduler and on real stores."""
 
 import contextlib
+import logging
 import os
 import random
 import threading
@@ -17,6 +18,8 @@ from kvledger.tiers.disk.tier import DiskTier
 from tests.support.fleets import faults_of, keys_in, random_prompt
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.processes import wait_until
+from tests.support.users import needs_root
 from tests.support.volumes import small_volume
 from tests.support.watched import file_of
 
@@ -245,6 +248,25 @@ class TestBadDisk:
             disk.took(HIT, 100.0)
         assert (serve(engine, random_prompt(1)), serve(engine, random_prompt(2))) == (0, HIT)
         engine.assert_right()
+
+    @needs_root
+    def test_a_strangers_folder_gives_and_takes_nothing_until_it_is_repaired(self, with_folder, folder, caplog):
+        first = with_folder()
+        serve(first, PROMPT)
+        first.forget_objects()
+        before = keys_in(folder)
+        os.chown(folder.root, 4713, 4713)
+
+        caplog.set_level(logging.INFO, "kvledger")
+        engine = with_folder(breaker_open_s=0.05)
+        assert [serve(engine, prompt) for prompt in (PROMPT, random_prompt(1))] == [0, 0]
+        assert keys_in(folder) == before
+        assert f"sudo chown -R 0 {folder.root}" in caplog.text
+
+        os.chown(folder.root, 0, 0)
+        wait_until(lambda: caplog.text.count("answers, and is in use") >= 2)  # the scheduler and the rank
+        serve(engine, random_prompt(2))
+        assert keys_in(folder) > before
 
     def test_a_folder_that_cannot_be_made_costs_only_its_hits(self, engines, tmp_path, caplog):
         (tmp_path / "file").touch()

@@ -23,6 +23,7 @@ from tests.support.processes import python, wait_until
 from tests.support.releases import until
 from tests.support.samples import as_the_writers_machine, extract
 from tests.support.stores import client_of, files_in, store_service
+from tests.support.users import needs_root
 from tests.support.watched import file_of
 
 SIZE = 70_000
@@ -155,6 +156,14 @@ def test_a_small_folder_keeps_the_youngest_objects(root):
     migrate(DiskTier(root, 1400 << 10))
     assert set(youngest) <= set(objects_in(root))
     assert len(objects_in(root)) < 12
+
+
+@needs_root
+def test_a_strangers_old_folders_are_not_converted(root):
+    for path in root.glob("kvledger-*"):
+        os.chown(path, 4713, 4713)
+    migrate(DiskTier(root))
+    assert list(DiskTier(root).entries()) == []
 
 
 def test_no_clear_begins_while_the_migration_writes_a_file(root, monkeypatch):

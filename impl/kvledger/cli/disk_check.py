@@ -1,5 +1,6 @@
 """Says whether engines can use a `disk_dir`, and how full it is. It leaves nothing behind, and does not wait for long."""
 
+import contextlib
 import fcntl
 import mmap
 import os
@@ -7,8 +8,10 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvledger.runtime import trust
 from kvledger.runtime.background import LateError, call_within
 from kvledger.runtime.clock import real_time
+from kvledger.tiers.disk import closing
 from kvledger.tiers.disk.distance import round_trip_s
 from kvledger.tiers.disk.layout import SUBFOLDERS, TOP
 from kvledger.tiers.disk.space import FULL, Space
@@ -27,6 +30,8 @@ class State:
     problem: str = ""
     """What is wrong with the disk tier, and the remedy. Empty if nothing is wrong."""
     is_read_only: bool = False
+    is_open: bool = False
+    """Whether strangers can write in it, until the next engine closes it."""
 
 
 def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
@@ -53,11 +58,12 @@ def _nearest(root: Path) -> Path:
 
 def _look(root: Path, size: int) -> State:
     nearest = _nearest(root)
-    used, problem = 0, ""
+    used, problem, is_open = 0, "", False
     try:
+        is_open = _is_open(root)
         space = Space.of(nearest)
         if nearest == root / TOP:
-            used, size = DiskTier(root).usage()
+            used, size = DiskTier(root, is_checked=False).usage()
         size = size or space.default_limit()
         if DiskTier(root).is_read_only():
             return State(str(root), size, used, is_read_only=True)
@@ -67,12 +73,25 @@ def _look(root: Path, size: int) -> State:
             problem = "its file system has too few free inodes; name another disk_dir"
         else:
             _try_file(nearest, PAGE)
+    except trust.UntrustedError as error:
+        problem = str(error)
     except OSError as error:
         remedy = (
             "free some space, raise the quota" if error.errno in FULL else "make it a writable directory with flock"
         )
         problem = f"nothing can be written at {nearest} ({error.strerror}); {remedy}, or name another disk_dir"
-    return State(str(root), size, used, problem)
+    return State(str(root), size, used, problem, is_open=is_open)
+
+
+def _is_open(root: Path) -> bool:
+    """Raises UntrustedError if an engine of this user would not use the directory."""
+    with contextlib.suppress(FileNotFoundError), trust.Walk() as walk:
+        walk.enter(root.absolute())
+        walk.enter_own(TOP)
+        if closing.is_open(walk):
+            closing.require_closable(walk)
+            return True
+    return False
 
 
 def _try_file(directory: Path, size: int) -> str:

@@ -571,5 +571,7 @@ def disk(settings: Settings) -> Findings:
         yield Finding(True, f"the disk tier in {root} is read-only: engines load from it, but do not save to it")
         return
     yield Finding(True, f"the disk tier in {root} is writable: {disk_check.speed(root)}")
+    if state.is_open:
+        yield Finding(True, "but other users can write in it; the next engine closes it, and deletes their files")
     for warning in place.warnings(root):
         yield Finding(True, f"but {warning}")

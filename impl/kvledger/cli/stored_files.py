@@ -100,7 +100,7 @@ class Files:
     ) -> None:
         self._tenant_id = settings.tenant_id
         self._tags = tags_read_by(settings)
-        self.disk_tiers = [DiskTier(root) for root in roots]
+        self.disk_tiers = [DiskTier(root, is_checked=False) for root in roots]
         self.tiers = [*self.disk_tiers, *others]
         for disk in self.disk_tiers:  # `open` would make the folder
             disk.is_writable = not disk.is_read_only()

@@ -79,7 +79,7 @@ def remove_old_objects(root: Path, prefixes: tuple[str, ...], tenant_id: str = D
 
 def _claim_old_folders(root: Path, locks: contextlib.ExitStack) -> list[Path]:
     claimed = []
-    for path in ssd_folder.folders_in(root):
+    for path in filter(ssd_folder.is_trusted, ssd_folder.folders_in(root)):
         if (mark := ssd_folder.tier_mark(path)).exists():
             logger.warning("%s belongs to Mooncake's SSD tier, and stays; to convert it, delete %s", path, mark)
             continue

@@ -13,6 +13,8 @@ import itertools
 import logging
 import os
 import re
+import shlex
+import stat
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,6 +23,7 @@ from pathlib import Path
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
 from kvledger.mooncake.ssd_files import FILE_NAME
+from kvledger.runtime import trust
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.times import FORGOTTEN_S
 
@@ -110,12 +113,13 @@ def claim_ssd_folder(environ: Mapping[str, str]) -> SsdFolder | None:
 
 def unusable(root: Path, error: OSError) -> StoreError:
     remedy = f"{VARIABLE} = {root} must name a directory that exists, can be written and has file locks ({error})"
-    return StoreError("setup", None, remedy)
+    return StoreError("setup", None, f"{VARIABLE}: {error}" if isinstance(error, trust.UntrustedError) else remedy)
 
 
 def claim_in(root: Path) -> SsdFolder:
-    """A free folder within `root`. Raises OSError."""
-    folder = next(filter(None, (claim(root / f"kvledger-{number}") for number in itertools.count())))
+    """A free folder within `root`. Raises OSError, also if `root` is not trusted."""
+    paths = (root / f"kvledger-{number}" for number in itertools.count())
+    folder = next(filter(None, map(claim, filter(is_trusted, paths))))
     with contextlib.suppress(OSError):  # a full disk still serves its objects
         tier_mark(folder.path).touch()
     if any(root.glob("*.bucket")):
@@ -125,6 +129,23 @@ def claim_in(root: Path) -> SsdFolder:
             root, folder.path,
         )  # fmt: skip
     return folder
+
+
+def is_trusted(path: Path) -> bool:
+    """Whether no stranger can have put files into this folder. Raises OSError, also if its parent is not trusted."""
+    with trust.Walk() as walk:
+        walk.enter(path.parent.absolute())
+        try:
+            walk.enter_own(path.name)
+        except (FileNotFoundError, NotADirectoryError):
+            return True
+        except trust.UntrustedError as error:
+            logger.warning("kvledger: a folder of Mooncake's SSD tier is left out: %s", error)
+            return False
+        if is_open := walk.facts.st_mode & stat.S_IWOTH:
+            remedy = f"If you trust what is in it, run: chmod o= {shlex.quote(str(path))}"
+            logger.warning("kvledger: %s is left out, because everybody can write it. %s", path, remedy)
+        return not is_open
 
 
 def tier_mark(path: Path) -> Path:

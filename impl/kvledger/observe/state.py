@@ -50,7 +50,7 @@ MUTED = _problem(State.LIMITED, "muted", "the engine saves nothing, because its 
 ISOLATED = _problem(State.LIMITED, "isolated", "the engine shares no KV with other engines")
 LOADS_OFF = _problem(State.LIMITED, "loads_off", "an option of vLLM rules out loads")
 _problem(State.LIMITED, "disk_unwritable", "the disk tier cannot be written")
-_problem(State.LIMITED, "disk_unavailable", "the disk tier does not answer in time")
+_problem(State.LIMITED, "disk_unavailable", "the disk tier does not answer in time, or is not trusted")
 _problem(State.LIMITED, "disk_read_only", "the disk tier is read-only")
 _problem(State.LIMITED, "old_store_unavailable", "the store that is being replaced does not answer")
 

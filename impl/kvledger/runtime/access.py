@@ -1,17 +1,19 @@
-"""Decides who may use the disk tier's files: whoever may write `disk_dir`, and nobody else."""
+"""Decides who may use the disk tier's files: whoever may write `disk_dir` as its owner, through its group or by its ACL.
+
+That everybody may write it is no consent to share.
+"""
 
 import contextlib
 import os
 import stat
 import struct
 from dataclasses import dataclass
-from pathlib import Path
 
 _ACL = "system.posix_acl_access"
 _ACL_HEAD_BYTES = 4
 _ACL_ENTRY = struct.Struct("<HHI")
 """Tag, permissions and id, as Linux gives them (acl(5))."""
-_ACL_OWNER, _ACL_MASK, _ACL_OTHERS = 0x01, 0x10, 0x20
+_ACL_OWNER, _ACL_USER, _ACL_OWN_GROUP, _ACL_GROUP, _ACL_MASK = 0x01, 0x02, 0x04, 0x08, 0x10
 _WRITE = 0o2
 
 
@@ -23,20 +25,49 @@ class Access:
     group: int = -1
     owner: int = -1
     acl: bytes = b""
+    """Only those who may use the files have any permission in it."""
 
     @classmethod
-    def of(cls, root: Path) -> "Access":
-        facts, mode = root.stat(), 0o700
+    def of(cls, root: str | os.PathLike[str]) -> "Access":
+        facts, mode = os.stat(root), 0o700
         if facts.st_mode & stat.S_ISVTX:  # a place such as /tmp, in which users keep their files from each other
             return cls()
         owner = facts.st_uid if os.geteuid() == 0 and facts.st_uid != 0 else -1  # root must not lock the owner out
+        # Mode 0777 lets the group write only because everybody may. Kubernetes' `fsGroup` adds the setgid bit.
+        names_group = bool(facts.st_mode & stat.S_ISGID or not facts.st_mode & stat.S_IWOTH)
         with contextlib.suppress(OSError):  # with an ACL, the group's bits are only a mask
-            return cls(mode | stat.S_ISGID, facts.st_gid, owner, os.getxattr(root, _ACL))
-        if facts.st_mode & stat.S_IWGRP:
-            mode |= stat.S_ISGID | 0o070
-        if facts.st_mode & stat.S_IWOTH:
-            mode |= 0o077
-        return cls(mode, facts.st_gid if mode & stat.S_ISGID else -1, owner)
+            acl = _only_writers(os.getxattr(root, _ACL), with_own_group=names_group)
+            return cls(mode | stat.S_ISGID, facts.st_gid, owner, acl)
+        if facts.st_mode & stat.S_IWGRP and names_group:
+            return cls(mode | stat.S_ISGID | 0o070, facts.st_gid, owner)
+        return cls(owner=owner)
+
+    def _sharers(self) -> tuple[set[int], set[int]]:
+        """The users and the groups who may use the files beside their owner."""
+        writers = [(tag, who) for tag, given, who in _entries(self.acl) if given]
+        groups = {who for tag, who in writers if tag == _ACL_GROUP}
+        if self.folder_mode & stat.S_IWGRP or any(tag == _ACL_OWN_GROUP for tag, _ in writers):
+            groups.add(self.group)
+        return {who for tag, who in writers if tag == _ACL_USER}, groups
+
+    def includes_this_process(self) -> bool:
+        users, groups = self._sharers()
+        return os.geteuid() in users or not groups.isdisjoint([os.getegid(), *os.getgroups()])
+
+    def may_have_made(self, facts: os.stat_result) -> bool:
+        """Whether an entry may be from somebody who shares the files. A container does not know the members of a group."""
+        users, groups = self._sharers()
+        return facts.st_uid in users or facts.st_gid in groups or bool(groups - {self.group})
+
+    def restrict(self, path: str, *, is_folder: bool) -> None:
+        """Give an existing file or folder the permissions of a new one, unless it is another user's."""
+        mode = self.folder_mode if is_folder else self.folder_mode & 0o666
+        with contextlib.suppress(PermissionError):
+            os.chmod(path, mode)
+            if self.acl:
+                os.setxattr(path, _ACL, _with_permissions(self.acl, mode))
+            if self.group >= 0:
+                os.chown(path, -1, self.group)
 
     def make_folder(self, path: str) -> None:
         """An existing folder stays as it is."""
@@ -77,19 +108,28 @@ class Access:
             if mode != 0o600:
                 os.fchmod(file, mode)
             if self.acl:
-                os.setxattr(file, _ACL, _only_writers(self.acl, mode >> 6 & 0o7))
+                os.setxattr(file, _ACL, _with_permissions(self.acl, mode))
         if self.owner >= 0:
             with contextlib.suppress(OSError):  # a container may not know that user
                 os.fchown(file, self.owner, -1)
 
 
-def _only_writers(acl: bytes, permissions: int) -> bytes:
-    """Whoever may write by this ACL gets `permissions`, and everybody else none."""
-    entries = list(_ACL_ENTRY.iter_unpack(acl[_ACL_HEAD_BYTES:]))
-    mask = next((given for tag, given, _ in entries if tag == _ACL_MASK), 0o7)
+def _entries(acl: bytes) -> list[tuple[int, int, int]]:
+    return list(_ACL_ENTRY.iter_unpack(acl[_ACL_HEAD_BYTES:]))
+
+
+def _only_writers(acl: bytes, *, with_own_group: bool) -> bytes:
+    """The users and groups who may write by this ACL get all permissions, and everybody else none."""
+    mask = next((given for tag, given, _ in _entries(acl) if tag == _ACL_MASK), 0o7)
     granted = acl[:_ACL_HEAD_BYTES]
-    for tag, given, who in entries:
-        in_effect = given if tag == _ACL_OTHERS else given & mask
-        is_granted = tag in (_ACL_OWNER, _ACL_MASK) or in_effect & _WRITE
-        granted += _ACL_ENTRY.pack(tag, permissions if is_granted else 0, who)
+    for tag, given, who in _entries(acl):
+        is_named = tag in (_ACL_USER, _ACL_GROUP) or (tag == _ACL_OWN_GROUP and with_own_group)
+        is_granted = tag in (_ACL_OWNER, _ACL_MASK) or (is_named and given & mask & _WRITE)
+        granted += _ACL_ENTRY.pack(tag, 0o7 if is_granted else 0, who)
     return granted
+
+
+def _with_permissions(acl: bytes, mode: int) -> bytes:
+    """Whoever has a permission in this ACL gets those that the mode gives the owner."""
+    entries = (_ACL_ENTRY.pack(tag, given & mode >> 6, who) for tag, given, who in _entries(acl))
+    return acl[:_ACL_HEAD_BYTES] + b"".join(entries)

@@ -24,11 +24,21 @@ def is_networked(path: Path) -> bool:
     return _file_system(path.resolve(), _MOUNTS).startswith(NETWORKED)
 
 
+def is_mount_point(path: Path) -> bool:
+    """Unlike `os.path.ismount`, this knows bind mounts, and is not fooled by a subvolume, which any user can make."""
+    return path == path.parent or path in _kinds(_MOUNTS)
+
+
 def _file_system(path: Path, mounts: Path) -> str:
     """The type of the file system that has this path; empty if it is unknown."""
+    kinds = _kinds(mounts)
+    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+
+
+def _kinds(mounts: Path) -> dict[Path, str]:
+    """The type of the file system at each mount point."""
     try:
         rows = [line.split() for line in mounts.read_text(errors="replace").splitlines()]
     except OSError:
-        return ""
-    kinds = {Path(row[1].replace("\\040", " ")): row[2] for row in rows if len(row) > 2}
-    return next((kinds[folder] for folder in (path, *path.parents) if folder in kinds), "")
+        return {}
+    return {Path(row[1].replace("\\040", " ")): row[2] for row in rows if len(row) > 2}

@@ -9,6 +9,7 @@ import errno
 import fcntl
 import os
 import re
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -17,10 +18,10 @@ from functools import cached_property
 from pathlib import Path
 
 from kvledger.errors import ConfigError
-from kvledger.runtime import place
+from kvledger.runtime import place, trust
 from kvledger.runtime.access import Access
 from kvledger.runtime.clock import real_time
-from kvledger.tiers.disk import layout
+from kvledger.tiers.disk import closing, layout
 from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.tiers.disk.distance import Call, Distance, Helpers
 from kvledger.tiers.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
@@ -46,13 +47,16 @@ class DiskTier(Tier):
     """The disk tier: a directory with one file for each object, which any number of engines and hosts can share.
 
     `size` is the setting `disk_size`, and replaces the tier's limit. `default_size` holds only if the tier has no limit
-    yet. This class is thread-safe. Each method may raise OSError, and may hang as long as the disk does.
+    yet. A directory that is not trusted (`runtime/trust.py`) gives and takes no object. Only commands that list or remove files
+    turn `is_checked` off. This class is thread-safe. Each method may raise OSError, and may hang as long as the disk does.
     """
 
     name = "disk"
     setting = "disk_dir"
 
-    def __init__(self, root: Path, size: int | None = None, *, default_size: int | None = None) -> None:
+    def __init__(
+        self, root: Path, size: int | None = None, *, default_size: int | None = None, is_checked: bool = True
+    ) -> None:
         self.root = root
         self.place = str(root)
         self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
@@ -62,6 +66,10 @@ class DiskTier(Tier):
         self._volume: tuple[int, int] | None = None
         self._top = str(root / TOP)
         self._tidied_at = real_time()
+        self._is_checked = is_checked
+        self._checking = threading.Lock()
+        self._trusted: trust.Identity | None = None
+        self._is_exposed = False
 
     @cached_property
     def _access(self) -> Access:
@@ -73,7 +81,9 @@ class DiskTier(Tier):
 
     def open(self) -> list[str]:
         """Create the directory if need be, and set the tier's limit. This looks at no object's file."""
+        trust.check(self.root)
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self._check()
         self._volume = self._volume or self._identity()
         self.is_writable = not self.is_read_only()
         if not self.is_writable:
@@ -82,6 +92,51 @@ class DiskTier(Tier):
         self._limit.announce(self.given_size)
         self._remove_unfinished()
         return place.warnings(self.root)
+
+    def _check(self) -> None:
+        """Raises only UntrustedError; any other fault shows at the next call. While nothing has changed, this is one `stat`."""
+        try:
+            self._require_trust(self._stat_top())
+        except trust.UntrustedError:
+            raise
+        except OSError:
+            return
+
+    def _stat_top(self) -> os.stat_result:
+        try:
+            return os.stat(self._top)
+        except PermissionError:  # a stranger's directory or link may be the cause
+            trust.check(self.root, TOP)
+            raise
+
+    def _require_trust(self, facts: os.stat_result) -> None:
+        if not self._is_checked or trust.identity(facts) == self._trusted:
+            return
+        with self._checking, trust.Walk() as walk:
+            walk.enter(self.root.absolute())
+            access, fellows = Access.of(walk.here), walk.fellows()
+            walk.enter_own(TOP)
+            if closing.is_open(walk):
+                closing.close(walk, access, fellows)
+            self._access, self._is_exposed = access, walk.is_exposed
+            self._trusted = trust.identity(os.stat(walk.here))
+
+    @contextmanager
+    def _trusted_top(self) -> Iterator[str]:
+        """A path of the top folder that no stranger can redirect within the block. KV moves only through such a path."""
+        if not self._is_exposed:
+            self._require_trust(self._stat_top())
+        if not self._is_exposed:
+            yield self._top
+            return
+        folder = os.open(self._top, os.O_PATH)
+        try:
+            self._require_trust(os.fstat(folder))
+            if trust.identity(os.fstat(folder)) != self._trusted:
+                raise FileNotFoundError(errno.ENOENT, "it has just been replaced", self._top)
+            yield trust.path_of(folder)
+        finally:
+            os.close(folder)
 
     def is_read_only(self) -> bool:
         """Whether engines have used this disk tier, and this process may read it but not write it."""
@@ -107,19 +162,24 @@ class DiskTier(Tier):
             raise FileNotFoundError(
                 errno.ENOENT, "its volume is gone; mount it again, or restart the engine", self._top
             )
-        for path in (self._top, f"{self._top}/{NEW}", f"{self._top}/{PREFIXES}"):
-            self._access.make_folder(path)
+        with trust.Walk() as walk:
+            walk.enter(self.root.absolute())
+            Access.of(walk.here).make_folder(f"{walk.here}/{TOP}")
+        with self._trusted_top() as top:
+            for name in (NEW, PREFIXES):
+                self._access.make_folder(f"{top}/{name}")
 
     def figures(self) -> Figures:
+        self._check()
         return self._limit.figures()
 
     def usage(self) -> tuple[int, int]:
         """The bytes that the tier takes, and its limit."""
         return self.figures()[:2]
 
-    def path(self, key: str) -> str:
+    def path(self, key: str, top: str = "") -> str:
         """Raises ValueError if `key` is not the key of a KV block."""
-        return f"{self._top}/{layout.subfolder_of(key):02x}/{layout.file_name(key)}"
+        return f"{top or self._top}/{layout.subfolder_of(key):02x}/{layout.file_name(key)}"
 
     # -- reading ---------------------------------------------------------------
 
@@ -127,6 +187,7 @@ class DiskTier(Tier):
         return os.access(self.path(key), os.R_OK)
 
     def has_each(self, keys: Sequence[str]) -> list[bool]:
+        self._check()
         self._open_if_repaired()  # the scheduler never calls `tidy`
         return self.distance.each(self.has, keys, self._for_questions)
 
@@ -150,6 +211,7 @@ class DiskTier(Tier):
         return True
 
     def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
+        self._check()
         return self.distance.each(lambda use: self.touch(*use), list(zip(keys, times_ns, strict=False)))
 
     def supersede(self, key: str) -> bool:
@@ -169,33 +231,41 @@ class DiskTier(Tier):
         return True
 
     def demote(self, keys: Sequence[str]) -> int:
+        self._check()
         changed = sum(self.distance.each(self.supersede, keys))
         self._limit.evict_superseded()
         return changed
 
-    def read_into(self, key: str, row: memoryview) -> int:
+    def read_into(self, key: str, row: memoryview, top: str = "") -> int:
         """Read as much of the file as fits. Returns the file's size. Raises FileNotFoundError.
 
         The read bypasses the page cache if the row begins at a page, and has room for the file's last page.
         """
-        file = os.open(self.path(key), os.O_RDONLY | os.O_NOFOLLOW)
+        file = os.open(self.path(key, top), os.O_RDONLY | os.O_NOFOLLOW)
         try:
             return read_file(file, row)
         finally:
             os.close(file)
 
     def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
+        try:
+            with self._trusted_top() as top:
+                return self._read_each(keys, rows, top)
+        except FileNotFoundError as error:
+            return [error] * len(keys)
+
+    def _read_each(self, keys: Sequence[str], rows: Rows, top: str) -> list[Answer]:
         """One call reads the leading files (`read_loop.py`). A distant file system gains more from many calls in flight."""
 
         def read_one(number: int) -> Answer:
             try:
-                return self.read_into(keys[number], rows.row(number))
+                return self.read_into(keys[number], rows.row(number), top)
             except OSError as error:
                 return error
 
         leading = []
         if len(keys) > 1 and rows.size % PAGE and not rows.pitch % PAGE and self.distance.in_flight(Call.READ) == 1:
-            paths = [self.path(key) for key in keys]
+            paths = [self.path(key, top) for key in keys]
             addresses = range(rows.address(0), rows.address(0) + len(rows.memory), rows.pitch)
             leading = self.distance.timed(lambda: read_files(paths, addresses), Call.READ, rows.size, len(keys))
         return [*leading, *self.distance.each(read_one, range(len(leading), len(keys)), kind=Call.READ, size=rows.size)]
@@ -219,6 +289,7 @@ class DiskTier(Tier):
 
     def write_new(self, objects: Sequence[Stored], *, durable: bool = False) -> Sequence[Stored]:
         """A file that is there stays, and counts as used. A file of another size may be torn, and is replaced."""
+        self._check()
         there = self.distance.each(lambda one: self.size(one.key) == one.size and self.touch(one.key), objects)
         new = [one for one, is_there in zip(objects, there, strict=True) if not is_there]
         if new:
@@ -233,7 +304,8 @@ class DiskTier(Tier):
         left, may_repeat = list(files), True
         while left:
             try:
-                self._write_first(left, durable=durable)
+                with self._trusted_top() as top:
+                    self._write_first(left, top, durable=durable)
                 may_repeat = True
             except FileNotFoundError:  # somebody has emptied `disk_dir`
                 if not may_repeat:
@@ -245,7 +317,7 @@ class DiskTier(Tier):
                     raise
                 may_repeat = False
 
-    def _write_first(self, left: list[Stored], *, durable: bool) -> None:
+    def _write_first(self, left: list[Stored], top: str, *, durable: bool) -> None:
         """Write as many files as get room at once, and take them out of `left`."""
         places = [(layout.subfolder_of(file.key), file.size) for file in left]
         reserved = range(self._limit.reserve(places))
@@ -253,14 +325,14 @@ class DiskTier(Tier):
 
         def publish(index: int) -> None:
             key, row, size = left[index]
-            self._publish(self.path(key), row, size, durable=durable)
+            self._publish(top, self.path(key, top), row, size, durable=durable)
             written.add(index)
             if self.distance.is_far():  # otherwise CephFS makes another client wait up to 5 s for the renamed file
                 self.touch(key)
 
         try:
             for cache_prefix in {layout.cache_prefix_of(file.key) for file in left} - {""}:
-                self._note_prefix(cache_prefix)
+                self._note_prefix(top, cache_prefix)
             self.distance.each(publish, reserved, kind=Call.WRITE, size=max(size for _, size in places))
         except OSError as error:
             self._limit.release([places[index] for index in reserved if index not in written])
@@ -270,14 +342,14 @@ class DiskTier(Tier):
         finally:
             left[:] = [file for index, file in enumerate(left) if index not in written]
 
-    def _note_prefix(self, cache_prefix: str) -> None:
-        path = f"{self._top}/{PREFIXES}/{layout.digest(cache_prefix)}"
+    def _note_prefix(self, top: str, cache_prefix: str) -> None:
+        path = f"{top}/{PREFIXES}/{layout.digest(cache_prefix)}"
         if not os.access(path, os.F_OK):
             text = cache_prefix.encode(errors="surrogatepass")
-            self._publish(path, memoryview(text), len(text), durable=True)
+            self._publish(top, path, memoryview(text), len(text), durable=True)
 
-    def _publish(self, path: str, row: memoryview, size: int, *, durable: bool) -> None:
-        unfinished = f"{self._top}/{NEW}/{uuid.uuid4().hex}.part"
+    def _publish(self, top: str, path: str, row: memoryview, size: int, *, durable: bool) -> None:
+        unfinished = f"{top}/{NEW}/{uuid.uuid4().hex}.part"
         file = self._access.create(unfinished, os.O_WRONLY)
         try:
             try:
@@ -301,6 +373,7 @@ class DiskTier(Tier):
         self._open_if_repaired()
         if self.is_writable and real_time() >= self._tidied_at + TIDY_EVERY_S:
             self._tidied_at = real_time()
+            self._check()
             self._limit.correct()
             self._remove_unfinished()
 
@@ -370,6 +443,7 @@ class DiskTier(Tier):
     @contextmanager
     def copying(self) -> Iterator[bool]:
         """Whether the caller may copy objects between memory and disk. A copy must read and write within this block."""
+        self._check()
         if not self.is_writable and not os.path.exists(f"{self._top}/copy.lock"):
             yield True  # the tier was shipped without its lock files, and no writer has used it since
             return

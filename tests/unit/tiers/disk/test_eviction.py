@@ -88,7 +88,7 @@ def test_a_busy_folder_holds_whole_prompts_and_needs_few_calls(tmp_path, monkeyp
     first = full_folder(tmp_path, room)
     monkeypatch.setattr(place, "is_networked", lambda _: is_far)
     folders, calls, whole, lstat = [DiskTier(tmp_path) for _ in range(writers)], [], [], os.lstat
-    monkeypatch.setattr(os, "lstat", lambda path: (calls.append(path), lstat(path))[1])
+    monkeypatch.setattr(os, "lstat", lambda path, **named: (calls.append(path), lstat(path, **named))[1])
     for prompt in range(room, 2 * room):
         folder = folders[prompt % writers]
         write(folder, keys(prompt) + keys(prompt, group=1, count=4))

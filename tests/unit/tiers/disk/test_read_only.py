@@ -1,14 +1,14 @@
 """A folder that a mount or the files' modes make read-only."""
 
-import contextlib
-import os
+import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from kvledger.tiers.disk import tier as module
+from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.disk.tier import DiskTier
+from tests.support.users import acting_as, needs_root, reachable_directory
 from tests.support.volumes import read_only_view
 from tests.support.watched import file_of
 
@@ -31,19 +31,6 @@ def reader(writer, tmp_path):
         folder = DiskTier(root, 32 << 20)
         assert folder.open() == []
         yield folder
-
-
-@contextlib.contextmanager
-def as_nobody(root):
-    """Yields the folder under a relative path, because pytest's directories are private."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
-    with contextlib.chdir(root):
-        os.setresuid(NOBODY, NOBODY, 0)
-        try:
-            yield DiskTier(Path())
-        finally:
-            os.setresuid(0, 0, 0)
 
 
 def test_a_reader_has_the_writers_figures_and_no_upkeep(reader, writer, monkeypatch):
@@ -80,12 +67,14 @@ def test_a_read_only_folder_that_nobody_has_used_is_an_error(tmp_path):
         DiskTier(root).open()
 
 
+@needs_root
 def test_another_user_needs_the_chmod_of_the_manual(writer):
-    writer.root.chmod(0o755)
-    with as_nobody(writer.root) as folder, pytest.raises(PermissionError):
-        folder.open()
-    subprocess.run(["chmod", "-R", "a+rX", writer.root], check=True)
-    with as_nobody(writer.root) as folder:
-        folder.open()
-        with folder.copying() as allowed:
-            assert (folder.is_writable, allowed, file_of(folder, KEY)) == (False, True, b"kv")
+    with reachable_directory() as root:
+        shutil.copytree(writer.root / TOP, root / TOP)
+        with acting_as(NOBODY), pytest.raises(PermissionError):
+            DiskTier(root).open()
+        subprocess.run(["chmod", "-R", "a+rX", root], check=True)
+        with acting_as(NOBODY):
+            (folder := DiskTier(root)).open()
+            with folder.copying() as allowed:
+                assert (folder.is_writable, allowed, file_of(folder, KEY)) == (False, True, b"kv")

@@ -303,11 +303,12 @@ def test_only_old_unfinished_files_are_removed(folder, sign):
         (None, 0o700, 0o600),
         (0o755, 0o700, 0o600),
         (0o2770, 0o2770, 0o660),
-        (0o777, 0o2777, 0o666),
+        (0o777, 0o700, 0o600),
+        (0o2777, 0o2770, 0o660),
         (0o1777, 0o700, 0o600),
     ],
 )
-def test_whoever_may_write_the_folder_may_use_its_files(tmp_path, given, of_folders, of_files):
+def test_only_a_group_that_may_write_the_folder_may_use_its_files(tmp_path, given, of_folders, of_files):
     root = tmp_path / "disk"
     if given is not None:
         root.mkdir()
@@ -318,14 +319,6 @@ def test_whoever_may_write_the_folder_may_use_its_files(tmp_path, given, of_fold
     assert stat.S_IMODE(root.stat().st_mode) == (given or 0o700)
     modes = {(path.is_dir(), stat.S_IMODE(path.stat().st_mode)) for path in root.rglob("*")}
     assert modes == {(True, of_folders), (False, of_files)}
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_what_root_makes_in_a_users_folder_belongs_to_that_user(tmp_path):
-    os.chown(tmp_path, 4711, -1)
-    (folder := DiskTier(tmp_path)).open()
-    folder.write(key(1, "team"), row(), SIZE)
-    assert {path.stat().st_uid for path in tmp_path.rglob("*")} == {4711}
 
 
 def test_with_an_acl_only_those_who_may_write_the_folder_get_the_files(tmp_path):

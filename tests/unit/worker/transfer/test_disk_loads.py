@@ -115,9 +115,9 @@ def test_reads_are_counted_and_use_rows_of_whole_pages(make_rank):
     size = os.path.getsize(rank.folder.path(rank.write(1)))
     read_into = rank.folder.read_into
 
-    def watched(key, row):
+    def watched(key, row, top):
         places.append((row.obj.ctypes.data % mmap.PAGESIZE, len(row) % mmap.PAGESIZE))
-        return read_into(key, row)
+        return read_into(key, row, top)
 
     rank.folder.read_into = watched
     assert rank.load(1, 2) == (Result.FAILED, (1,))
