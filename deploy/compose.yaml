@@ -47,6 +47,15 @@ services:
       start_period: 10m
     stop_grace_period: 90s
 
+  secret:  # creates the secret that encrypts the store's memory, unless it exists, and ends
+    <<: *service
+    entrypoint: [sh, -c, 'test -e "$$0" || kvledger secret new "$$0"', /var/lib/kvledger/secret]
+    environment:
+      NVIDIA_VISIBLE_DEVICES: void
+    volumes: ["secret:/var/lib/kvledger"]
+    network_mode: none
+    restart: "no"
+
   engine:
     <<: *service
     command: [kvledger, serve, "${MODEL:-HuggingFaceTB/SmolLM2-135M-Instruct}", --port=8000, --shutdown-timeout=60]
@@ -56,16 +65,19 @@ services:
       - DEFAULT_KVLEDGER_START_WITHOUT_STORE=true  # the next line lets your shell override it
       - KVLEDGER_START_WITHOUT_STORE
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
+      - DEFAULT_KVLEDGER_STORE_SECRET=/var/lib/kvledger/secret
       - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused
       - HF_TOKEN
     secrets: [kvledger]
+    depends_on:
+      secret: {condition: service_completed_successfully}
     healthcheck:
       test: [CMD, kvledger, probe, engine, --port=8000]
       start_period: 30m
     stop_grace_period: 90s
     ports: ["${LISTEN:-127.0.0.1:8000}:8000"]
     shm_size: 16g
-    volumes: ["models:/root/.cache/huggingface", "socket:/run/kvledger"]
+    volumes: ["models:/root/.cache/huggingface", "socket:/run/kvledger", "secret:/var/lib/kvledger"]
     deploy:
       resources:
         reservations:
@@ -78,4 +90,5 @@ secrets:
 volumes:
   models:
   disk:
+  secret:  # outlasts `down` and upgrades; only `down --volumes` removes it
   socket:  # through it the engine maps the owner's memory

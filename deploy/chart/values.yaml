@@ -35,7 +35,7 @@ monitoring:
 # `maxUnavailable` is the disruption budget: how many pods a drain may stop at the same time.
 
 master:
-  address: ""  # an existing master, as host:port or etcd://…; the chart then starts no master
+  address: ""  # an existing master, as host:port or etcd://…; the chart then starts no master, and needs engines.storeSecret
   args: []  # flags of mooncake_master, except its ports
   maxUnavailable: 1  # the store is empty after the master has moved; 0 makes a drain wait for you
   resources:
@@ -58,7 +58,10 @@ engines:
   startSeconds: 1800  # how long an engine may take to download and load its model
   drainSeconds: 60  # how long running requests may take when the pod stops
   diskClaim: ""  # an existing PersistentVolumeClaim for the engines' disk tier; pods on several nodes need ReadWriteMany
-  secret: {}  # {name: …, key: secret}: an existing Secret that encrypts the KV (docs/guides/security.md); only engines mount it
+  # What encrypts the store's memory. auto: the chart creates the Secret RELEASE-store-secret, and keeps it. Or the name of an
+  # existing Secret with the key `secret`, which you need with master.address, helm template or Argo CD. Or off: plain KV.
+  storeSecret: auto
+  secret: {}  # {name: …, key: secret}: an existing Secret that also encrypts the disk tier, and replaces storeSecret
   settings: {}
   maxUnavailable: 1
   resources:

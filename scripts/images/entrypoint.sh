@@ -21,8 +21,9 @@ OPTIONS for RDMA, for engines and memory owners:
   --cap-add=IPC_LOCK          the same permission for root, where the limit cannot be raised
 
 By default the store lives in the memory of the engine's container, and ends with that container.
-To keep the store, run a master and a memory owner, and give each engine:
+To keep the store, run a master and a memory owner, and give each engine the master and a file from `kvledger secret new`:
   -e MOONCAKE_MASTER=HOST:50051 -e KVLEDGER_MODE=standalone-store
+  -v ~/kvledger.secret:/run/secrets/kvledger:ro -e KVLEDGER_STORE_SECRET=/run/secrets/kvledger
 
 `IMAGE MODEL --help` lists vLLM's arguments. docs/guides/containers.md in kvledger's repository has examples.
 TEXT

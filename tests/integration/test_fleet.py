@@ -29,6 +29,7 @@ def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp
     containers = source("org/model")
     with Fleet(containers, tmp_path) as fleet:
         master, owner = fleet.start("master"), fleet.start("owner")
+        fleet.prepare("engine")
         assert fleet.execute("engine", "python", "-c", ROUND_TRIP).stdout == "[True]\n"
 
         master.kill()

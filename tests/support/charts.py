@@ -15,6 +15,7 @@ DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
 CHART = DEPLOY / "chart"
 REQUIRED = {"image": "kvledger-serve:1", "engines.model": "org/model"}
 MASTER = "kv-master.fleet.svc"
+STORE_SECRET = "Secret/kv-store-secret"
 
 
 class RefusedError(Exception):
@@ -40,6 +41,13 @@ def values_file(values: dict[str, Any]) -> str:
 
 
 def render(values: dict[str, Any], *options: str | Path, chart: Path = CHART) -> dict[str, Any]:
+    """Like `render_with_secret`, but without the secret's random bytes, so that two results can be compared."""
+    manifests = render_with_secret(values, *options, chart=chart)
+    manifests.get(STORE_SECRET, {}).pop("data", None)
+    return manifests
+
+
+def render_with_secret(values: dict[str, Any], *options: str | Path, chart: Path = CHART) -> dict[str, Any]:
     """Manifests by names like "Deployment/kv-master"."""
     given = values_file(REQUIRED | values)
     text = output("helm", "template", "kv", chart, "--namespace=fleet", "--values=-", *options, text=given)

@@ -79,6 +79,16 @@ class Cluster(contextlib.ExitStack):
         answer = self._session.post(self._url + path, json=manifest, timeout=LIMIT_S)
         assert answer.ok, answer.text
 
+    def get(self, path: str) -> Any:
+        answer = self._session.get(self._url + path, timeout=LIMIT_S)
+        assert answer.ok, answer.text
+        return answer.json()
+
+    def apply(self, path: str, manifest: dict[str, Any]) -> requests.Response:
+        """Like `kubectl apply --server-side`."""
+        headers, options = {"Content-Type": "application/apply-patch+yaml"}, {"fieldManager": "test"}
+        return self._session.patch(self._url + path, json=manifest, headers=headers, params=options, timeout=LIMIT_S)
+
     def when(self, path: str, holds: Callable[[list[Any]], object]) -> list[Any]:
         """Watches the objects of a path until they fit, and returns them."""
         listed = self._session.get(self._url + path, timeout=LIMIT_S).json()
@@ -94,6 +104,7 @@ class Cluster(contextlib.ExitStack):
                     del objects[name]
         return list(objects.values())
 
-    def helm(self, *arguments: str | Path, values: dict[str, Any]) -> str:
+    def helm(self, *arguments: str | Path, values: dict[str, Any] | None = None) -> str:
         variables = {"KUBECONFIG": str(self._config), "HOME": str(self._folder)}
-        return output("helm", *arguments, "--values=-", text=values_file(values), **variables)
+        options = [] if values is None else ["--values=-"]
+        return output("helm", *arguments, *options, text=values_file(values or {}), **variables)

@@ -95,6 +95,7 @@ VALUES = {
     "restricted": True,
     "sharedMemory": True,
     "engines.diskClaim": "kv-files",
+    "engines.storeSecret": "of-the-fleet",
     "engines.secret": {"name": "kv-secret"},
 }
 """Every value of the chart, each different from its default."""
@@ -161,6 +162,7 @@ def test_each_value_changes_the_manifests_and_keeps_them_valid(default, name):
         "rdma.enabled": {"rdma.resources": {"rdma/other": 1}},
         "rdma.resources": {"rdma.enabled": True, "rdma.resources": {"rdma/other": 1}},
         "monitoring.labels": {"monitoring.alerts": True},
+        "master.address": {"engines.storeSecret": "of-the-fleet"},
     }
     before = render(needs[name]) if name in needs else default
     after = render(needs.get(name, {}) | {name: VALUES[name]})
@@ -168,7 +170,7 @@ def test_each_value_changes_the_manifests_and_keeps_them_valid(default, name):
     changed = {key.rpartition("-")[2] for key in before | after if before.get(key) != after.get(key)}
     assert changed
     if (role := name.partition(".")[0]) in ROLES and name != "master.address":
-        assert changed == {role}, "a change of the engines must not restart the store"
+        assert changed - {"secret"} == {role}, "a change of the engines must not restart the store"
     if master := after.get("Deployment/kv-master"):
         [row] = re.findall(r"restart the master.*", (DEPLOY.parent / "docs/guides/kubernetes.md").read_text())
         documented = f"`{role}`" in row and f"(except `{name.partition('.')[2]}`)" not in row
@@ -235,8 +237,9 @@ def test_rdma_is_for_engines_and_owners(everything):
 
 def test_a_release_can_be_only_a_store_or_only_engines():
     store = render({"engines.replicas": 0, "engines.model": ""})
-    engines = render({"master.address": "store-master:50051", "owners.replicas": 0, "engines.gpus": 0})
-    assert {name.rpartition("-")[2] for name in store} == {"master", "owners"}
+    of_store = {"master.address": "store-master:50051", "engines.storeSecret": "store-store-secret"}
+    engines = render(of_store | {"owners.replicas": 0, "engines.gpus": 0})
+    assert {name.rpartition("-")[2] for name in store} == {"master", "owners", "secret"}
     assert {name.rpartition("-")[2] for name in engines} == {"engines"}
     assert settings(store, "owners").master_server_address == f"{MASTER}:50051"
     assert settings(engines, "engines").master_server_address == "store-master:50051"
@@ -280,6 +283,10 @@ def test_an_autoscaler_can_choose_the_number_of_pods(default, role):
         ("engines.secret", "kv-secret", "secret"),
         ("engines.secret", {"name": ""}, "secret"),
         ("engines.secret", {"key": "a"}, "secret"),
+        ("engines.storeSecret", "", "storeSecret"),
+        ("engines.storeSecret", True, "storeSecret"),
+        ("engines.storeSecret", "/etc/secret", "storeSecret"),
+        ("engines.storeSecret", {"name": "a"}, "storeSecret"),
         ("owners.secret", {"name": "kv-secret"}, "secret"),
     ],
 )
@@ -290,8 +297,8 @@ def test_a_wrong_value_is_refused_by_its_name(name, value, named):
 
 def test_an_own_volume_replaces_the_shared_memory():
     volumes, mounts = [{"name": "shm", "emptyDir": {}}], [{"name": "shm", "mountPath": "/dev/shm/"}]
-    manifests = render({"engines.volumes": volumes, "engines.volumeMounts": mounts})
-    assert (pod(manifests, "engines")["volumes"], container(manifests, "engines")["volumeMounts"]) == (volumes, mounts)
+    manifests = render({"owners.volumes": volumes, "owners.volumeMounts": mounts})
+    assert (pod(manifests, "owners")["volumes"], container(manifests, "owners")["volumeMounts"]) == (volumes, mounts)
 
 
 @pytest.mark.parametrize(
@@ -521,6 +528,6 @@ def test_only_the_engines_container_can_read_the_secret(values, key, group):
     assert mount in container(manifests, "engines")["volumeMounts"]
     assert spec.get("securityContext", {}).get("fsGroup") == group
     assert "volumeMounts" not in spec["initContainers"][0]
-    without = render(values | {"engines.secret": {}})
+    without = render(values | {"engines.secret": {}, "engines.storeSecret": "other"})
     assert {name for name in manifests if manifests[name] != without[name]} == {"Deployment/kv-engines"}
-    assert "secret" not in json.dumps(without).lower()
+    assert settings(without, "engines").secret_file is None

@@ -52,7 +52,7 @@ def test_engines_move_to_another_store_while_the_old_store_stays_unchanged(defau
 def test_engines_do_not_wait_for_the_store(default):
     engine = compose()["engine"]
     assert load_settings({}, with_values(engine["environment"])).start_without_store
-    assert "depends_on" not in engine
+    assert engine["depends_on"].keys() == {"secret"}
     assert settings(default, "engines").start_without_store
 
 

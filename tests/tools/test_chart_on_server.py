@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.charts import CHART, REQUIRED
+from tests.support.charts import CHART, REQUIRED, STORE_SECRET, render_with_secret
 from tests.support.cluster import Cluster
 from tests.support.earlier import unpack_last_release
 
@@ -54,10 +54,22 @@ class Release:
         cluster.create("/api/v1/namespaces", {"metadata": metadata})
 
     def install(self, values: dict[str, Any], chart: Path = CHART) -> str:
-        return self._cluster.helm("install", "kv", chart, "-n", self._namespace, values=REQUIRED | values)
+        return self.helm("install", "kv", chart, values=REQUIRED | values)
 
-    def upgrade(self, values: dict[str, Any], *options: str) -> None:
-        self._cluster.helm("upgrade", "kv", CHART, "-n", self._namespace, "--reuse-values", *options, values=values)
+    def upgrade(self, values: dict[str, Any], *options: str) -> str:
+        return self.helm("upgrade", "kv", CHART, "--reuse-values", *options, values=values)
+
+    def helm(self, *arguments: str | Path, values: dict[str, Any] | None = None) -> str:
+        return self._cluster.helm(*arguments, "-n", self._namespace, values=values)
+
+    def secrets(self) -> dict[str, Any]:
+        """The content of each Secret, except Helm's own records."""
+        found = self._cluster.get(f"/api/v1/namespaces/{self._namespace}/secrets")["items"]
+        return {one["metadata"]["name"]: one["data"] for one in found if one["type"] == "Opaque"}
+
+    def apply_secret(self, manifest: dict[str, Any]) -> Any:
+        manifest["metadata"]["namespace"] = self._namespace
+        return self._cluster.apply(f"/api/v1/namespaces/{self._namespace}/secrets/kv-store-secret", manifest)
 
     def when(self, kind: str, holds: Any, role: str = "") -> list[Any]:
         api, selector = "/api/v1" if kind == "pods" else "/apis/apps/v1", f"?labelSelector={ROLE}={role}" * bool(role)
@@ -96,23 +108,72 @@ def test_pod_securitys_level_baseline_admits_the_defaults_and_restricted_needs_i
     baseline.install({})
     baseline.wait_for_pods(master=1, owners=1, engines=1)
 
-    volumes = {"engines.diskClaim": "files", "engines.secret": {"name": "secret"}}
+    volumes = {"engines.diskClaim": "files"}
     rdma = {"rdma.enabled": True, "rdma.resources": {"rdma/hca": 1}}
     restricted.install(volumes | rdma | {"engines.initContainers": [{"name": "download", "image": "other:2"}]})
     refused = restricted.when("replicasets", lambda found: sum(bool(has(one, "ReplicaFailure")) for one in found) == 3)
     assert all("violates PodSecurity" in has(one, "ReplicaFailure")["message"] for one in refused)
     restricted.upgrade({"restricted": True})
     restricted.wait_for_pods(master=1, owners=1, engines=1)
+    with_secret_file = Release(cluster, "restricted")
+    with_secret_file.install({"restricted": True, "engines.secret": {"name": "secret"}})
+    with_secret_file.wait_for_pods(master=1, owners=1, engines=1)
 
 
 def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path):
     unpack_last_release(tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")
-    before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}
-    for values, restarted in (({}, []), ({"engines.image": "other:2"}, ["engines"])):
+    for values, restarted in (({}, ["engines"]), ({}, []), ({"engines.image": "other:2"}, ["engines"])):
+        before = {role: release.seen("deployments", role)["spec"] for role in ("master", "owners", "engines")}
         release.upgrade(values)
         assert [role for role in before if release.seen("deployments", role)["spec"] != before[role]] == restarted
+
+
+def test_the_secret_outlasts_upgrades_rollbacks_and_a_new_install(cluster, tmp_path):
+    unpack_last_release(tmp_path)
+    release = Release(cluster)
+    release.install({}, tmp_path / "deploy/chart")
+    assert "exec deploy/kv-engines -- kvledger secret adopt" in release.upgrade({})
+    first = release.secrets()
+    assert first.keys() == {"kv-store-secret"}
+    steps = {
+        "the same values": lambda: release.upgrade({}),
+        "new values": lambda: release.helm("upgrade", "kv", CHART, values=REQUIRED | {"image": "other:2"}),
+        "off": lambda: release.upgrade({"engines.storeSecret": "off"}),
+        "back to auto": lambda: release.helm("rollback", "kv"),
+        "its own name": lambda: release.upgrade({"engines.storeSecret": "kv-store-secret"}),
+        "back to the last release": lambda: release.helm("rollback", "kv", "1"),
+        "forward by a rollback": lambda: release.helm("rollback", "kv", "2"),
+        "back again": lambda: release.helm("rollback", "kv", "1"),
+        "forward by an upgrade": lambda: release.upgrade({}),
+        "uninstall": lambda: release.helm("uninstall", "kv"),
+        "install": lambda: release.install({}),
+    }
+    for name, step in steps.items():
+        step()
+        assert release.secrets() == first, name
+
+
+def test_each_store_has_its_own_secret_and_a_second_release_of_the_store_makes_none(cluster):
+    store, other = Release(cluster), Release(cluster)
+    store.install({"engines.replicas": 0, "engines.model": ""})
+    other.install({})
+    first = store.secrets()
+    assert first != other.secrets()
+    values = {"master.address": "kv-master:50051", "owners.replicas": 0, "engines.storeSecret": "kv-store-secret"}
+    store.helm("install", "decode", CHART, values=REQUIRED | values)
+    store.helm("uninstall", "decode")
+    assert store.secrets() == first
+
+
+def test_manifests_that_were_rendered_without_the_cluster_cannot_change_the_secret(cluster):
+    release = Release(cluster)
+    assert release.apply_secret(render_with_secret({})[STORE_SECRET]).ok
+    first = release.secrets()
+    assert "immutable" in release.apply_secret(render_with_secret({})[STORE_SECRET]).json()["message"]
+    release.install({})  # Helm would refuse a release with an object of somebody else
+    assert release.secrets() == first
 
 
 def test_the_master_stays_while_the_rest_of_the_release_changes(cluster):

@@ -1,6 +1,6 @@
-"""With the same values, today's chart and compose file restart nothing that those of the last release have started.
+"""With the same values, today's chart and compose file leave the store of the last release running.
 
-The changelog names the exceptions: an engine with a model in a volume, and Compose's storage node.
+The changelog names what restarts: the engines, which get a secret, and Compose's storage node.
 """
 
 import json
@@ -9,7 +9,7 @@ import shutil
 import pytest
 import yaml
 
-from tests.support.charts import CHART, DEPLOY, compose, output, render, started_with
+from tests.support.charts import CHART, DEPLOY, STORE_SECRET, compose, output, render, started_with
 from tests.support.earlier import run_in_last_release, unpack_last_release
 from tests.tools.test_chart import EVERYTHING
 from tests.tools.test_chart_commands import with_values
@@ -26,7 +26,6 @@ VALUES = {
     "shared memory": {"sharedMemory": True, "engines.nodeSelector": {"pool": "a"}},
     "SSD tier": {"owners.settings": {"ssd_tier_dir": "/disk"}, **VOLUME},
     "disk tier and secret": {"restricted": True, "engines.diskClaim": "files", "engines.secret": {"name": "secret"}},
-    "own master": {"master.address": "etcd://a:2379"},
     "image without a tag": {"image": {"repository": "kvledger-serve"}},
 }
 MONITORING = ("PrometheusRule/", "ConfigMap/")
@@ -44,13 +43,20 @@ def changed_manifests(earlier, values, new_values):
     """Compares whole manifests, so a label with the version or an annotation with a checksum counts, too."""
     before = render(values, chart=earlier / "chart")
     today = render(new_values)
-    assert today.keys() == before.keys()
+    assert today.keys() - {STORE_SECRET} == before.keys()
     return {name for name in before if today[name] != before[name] and not name.startswith(MONITORING)}
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_the_same_values_give_the_same_manifests(earlier, name):
-    assert changed_manifests(earlier, VALUES[name], VALUES[name]) == set()
+def test_the_same_values_change_only_engines_that_had_no_secret(earlier, name):
+    changed = set() if "engines.secret" in VALUES[name] else {"Deployment/kv-engines"}
+    assert changed_manifests(earlier, VALUES[name], VALUES[name]) == changed
+
+
+@pytest.mark.parametrize("choice", ["of-the-fleet", "off"])
+def test_the_choice_for_another_master_changes_only_the_engines(earlier, choice):
+    values = {"master.address": "etcd://a:2379"}
+    assert changed_manifests(earlier, values, values | {"engines.storeSecret": choice}) == {"Deployment/kv-engines"}
 
 
 def test_a_model_in_a_volume_restarts_only_the_engines(earlier):
@@ -58,9 +64,9 @@ def test_a_model_in_a_volume_restarts_only_the_engines(earlier):
 
 
 @pytest.mark.parametrize("name", ["1-engine.yaml", "8-engines.yaml", "64-engines.yaml"])
-def test_an_example_gives_the_same_manifests(earlier, name):
+def test_an_example_changes_only_the_engines(earlier, name):
     before, today = (yaml.safe_load((chart / "examples" / name).read_text()) for chart in (earlier / "chart", CHART))
-    assert changed_manifests(earlier, before, today) == set()
+    assert changed_manifests(earlier, before, today) == {"Deployment/kv-engines"}
 
 
 @pytest.mark.parametrize("name", ["defaults", "shared memory"])
@@ -87,9 +93,9 @@ def service_hashes(deploy, **variables):
 @pytest.mark.parametrize(
     "variables", [{}, {"IMAGE": "mine:1", "STORE_SIZE": "64GiB", "DISK_SIZE": "9GiB", "SECRET_FILE": "/etc/secret"}]
 )
-def test_the_same_variables_restart_only_the_storage_node(earlier, variables):
+def test_the_same_variables_leave_the_master_running(earlier, variables):
     before, today = (service_hashes(deploy, **variables) for deploy in (earlier, DEPLOY))
-    assert {name for name in before if today[name] != before[name]} == {"owner"}
+    assert {name for name in before if today[name] != before[name]} == {"owner", "engine"}
 
 
 def test_a_new_image_changes_each_service(earlier):
@@ -108,7 +114,8 @@ for variables in json.loads(sys.argv[1]):
 
 def test_the_image_of_the_last_release_accepts_todays_settings(tmp_path):
     """An upgrade of the chart or of the compose file keeps the user's image."""
-    manifests = [one for values in (EVERYTHING, VALUES["SSD tier"]) for one in render(values).values()]
+    cases = EVERYTHING, VALUES["SSD tier"], {"engines.storeSecret": "off"}
+    manifests = [one for values in cases for one in render(values).values()]
     pods = [one["spec"]["template"]["spec"] for one in manifests if one["kind"] in ("Deployment", "DaemonSet")]
     given = [started_with(pod["containers"][0])[1] for pod in pods]
     given += [with_values(service["environment"]) for service in compose(DISK_SIZE="9GiB").values()]

@@ -70,7 +70,8 @@ spec:
 {{- /* The image may be older than the chart. It would refuse a setting that it does not know, but it ignores such a default. */}}
 {{- range $name, $value := .defaults }}
   {{- $variable := print "KVLEDGER_" (upper $name) }}
-  {{- if not (hasKey $variables $variable) }}{{ $_ := set $variables (print "DEFAULT_" $variable) $value }}{{ end }}
+  {{- /* null removes a default, but an engine cannot start without store_secret. */}}
+  {{- if or (not (hasKey $variables $variable)) (eq $name "store_secret") }}{{ $_ := set $variables (print "DEFAULT_" $variable) $value }}{{ end }}
 {{- end }}
 {{- include "kvledger.fitDisk" (dict "top" .top "role" .role "variables" $variables) }}
 {{- include "kvledger.fitSecret" (dict "own" $own "variables" $variables "named" $named) }}
@@ -98,7 +99,7 @@ spec:
 {{- toJson $fields }}
 {{- end }}
 
-{{/* The selector and the pod of a Deployment. It also takes `args`, `settings`, `defaults`, `resources` and `stopSeconds`.
+{{/* The selector and the pod of a Deployment. It also takes `args`, `settings`, `defaults`, `resources`, `storeSecret` and `stopSeconds`.
      It ends inside the container, so the caller adds ports and probes. */}}
 {{- define "kvledger.pod" -}}
 {{- $values := .top.Values }}
@@ -106,6 +107,10 @@ spec:
 {{- $transfers := ne .role "master" }}
 {{- $resources := include "kvledger.resources" . }}
 {{- $security := include "kvledger.security" . | fromJson }}
+{{- $copy := dict }}
+{{- with .storeSecret }}
+  {{- $copy = include "kvledger.storeSecretCopy" (dict "top" $.top "role" $.role "name" . "resources" (fromJson $resources) "security" $security.container) | fromJson }}
+{{- end }}
 {{- $shares := and $transfers $values.sharedMemory }}
 {{- if and $shares $values.restricted }}{{ fail "Pod Security's level restricted forbids the hostPath of sharedMemory; turn off one of the two values" }}{{ end }}
 {{- if and $shares $values.rdma.enabled }}{{ fail "sharedMemory works only with tcp; turn off sharedMemory or rdma.enabled" }}{{ end }}
@@ -174,12 +179,15 @@ template:
       {{- with $own.secret }}
       - {{ include "kvledger.secretVolume" . }}
       {{- end }}
-      {{- range $own.volumes }}
+      {{- range concat ($copy.volumes | default list) ($own.volumes | default list) }}
       - {{ toJson . }}
       {{- end }}
-    {{- with $own.initContainers }}
+    {{- if or $copy $own.initContainers }}
     initContainers:
-      {{- range . }}
+      {{- with $copy.container }}
+      - {{ toJson . }}
+      {{- end }}
+      {{- range $own.initContainers }}
       - {{ merge (deepCopy .) ($values.restricted | default false | ternary (dict "securityContext" $security.container) dict) | toJson }}
       {{- end }}
     {{- end }}
@@ -219,6 +227,9 @@ template:
           {{- end }}
           {{- if $own.secret }}
           - {name: kvledger-secret, mountPath: {{ include "kvledger.secretFolder" . }}, readOnly: true}
+          {{- end }}
+          {{- if $copy }}
+          - {name: kvledger-store-secret, mountPath: {{ include "kvledger.storeSecretFolder" . }}, readOnly: true}
           {{- end }}
           {{- range $own.volumeMounts }}
           - {{ toJson . }}

@@ -1,4 +1,4 @@
-{{/* The Secret that encrypts the engines' objects. docs/guides/security.md explains it. */}}
+{{/* The Secret that encrypts the engines' objects in every tier (`secret_file`). docs/guides/security.md explains it. */}}
 
 {{- define "kvledger.secretFolder" -}}
 /etc/kvledger-secret

@@ -25,6 +25,13 @@
 {{- $part = dict "top" . "role" "engines" "args" (concat $args $ownArgs) "stopSeconds" (add $drainSeconds 30) }}
 {{- $_ := set $part "settings" (dict "mode" "standalone-store") }}
 {{- $_ := set $part "defaults" (dict "start_without_store" true) }}
+{{- $storeSecret := include "kvledger.storeSecret" . }}
+{{- if eq $storeSecret "off" }}
+  {{- $_ := set $part.defaults "store_secret" "off" }}
+{{- else if $storeSecret }}
+  {{- $_ := set $part.defaults "store_secret" (print (include "kvledger.storeSecretFolder" .) "/secret") }}
+  {{- $_ := set $part "storeSecret" $storeSecret }}
+{{- end }}
 {{- /* A commit stands for the weights of a model from the Hub, so only a model in a volume has a digest. */}}
 {{- if isAbs $model }}
   {{- $_ := set $part.defaults "digest_dir" (include "kvledger.lastingDigests" $own | default (include "kvledger.digestsPath" .)) }}
