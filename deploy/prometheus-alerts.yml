@@ -372,3 +372,20 @@ groups:
         annotations:
           summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that share no hits with each other"
           runbook: docs/guides/monitoring.md#kvledgerenginesdonotshare
+
+      - alert: KvledgerSecretsDiffer
+        # Not by job, because the prefill and the decode engines of one store are often two jobs. A rolling restart is in
+        # progress, however large the fleet, while one secret has fewer engines than half an hour ago and another has more.
+        expr: >-
+          count by (sharing_group) (count by (sharing_group, secret) (vllm:kvledger_info{sharing_group!=""} == 1)) > 1
+          unless on (sharing_group) (
+          count by (sharing_group, secret) (vllm:kvledger_info == 1)
+          < count by (sharing_group, secret) (vllm:kvledger_info offset 30m == 1)
+          and on (sharing_group)
+          count by (sharing_group, secret) (vllm:kvledger_info == 1)
+          > count by (sharing_group, secret) (vllm:kvledger_info offset 30m == 1))
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "the engines with sharing_group {{ $labels.sharing_group }} disagree on the secret, and form {{ $value }} groups that share no hits in the store"
+          runbook: docs/guides/monitoring.md#kvledgersecretsdiffer

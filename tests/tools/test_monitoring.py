@@ -163,6 +163,47 @@ def test_a_change_of_the_secret_raises_an_alert_only_if_its_restarts_take_over_a
     assert "SUCCESS" in promtool("test", "rules", file)
 
 
+def engine(name: object, secret: str, group: str = "a", job: str = "vllm") -> str:
+    labels = f'job="{job}",instance="{name}",model_name="m",key_prefix="a",secret="{secret}",sharing_group="{group}"'
+    return f"info{{{labels}}}"
+
+
+def rolling_restart(before: str, after: str, restarted: int) -> dict[str, str]:
+    """Of 16 engines, one restarts every ten minutes and is away for five of them."""
+    series = {engine(number, before): "1x180" for number in range(restarted, 16)}
+    for number in range(restarted):
+        stop = 10 + 10 * number
+        series |= {engine(number, before): f"1x{stop} stale", engine(number, after): f"_x{stop + 5} 1x{175 - stop}"}
+    return series
+
+
+def test_engines_that_disagree_on_the_secret_raise_an_alert_unless_a_rolling_restart_is_in_progress(tmp_path):
+    one = {engine(1, "old"): "1x180"}
+    differ = {
+        "two secrets": one | {engine(2, "new"): "1x180"},
+        "plain and encrypted": one | {engine(2, ""): "1x180"},
+        "two jobs": one | {engine(2, "new", job="decode"): "1x180"},
+        "the second side grows": one | {engine(n, "new"): f"_x{20 * n} 1x{180 - 20 * n}" for n in range(2, 9)},
+        "a restart that is stuck": rolling_restart("old", "new", 5),
+    }
+    agree = {
+        "one secret": one | {engine(2, "old"): "1x180"},
+        "two stores": one | {engine(2, "new", group="b"): "1x180"},
+        "for 50 minutes": one | {engine(2, "new"): "_x130 1x50"},
+        "an ended series": one | {engine(2, "new"): "0x180"},
+        "engines of 0.9.0": one | {engine(2, "", group=""): "1x180", engine(3, "new", group=""): "1x180"},
+        "a rotation of hours": rolling_restart("old", "new", 16),
+        "from plain to encrypted": rolling_restart("", "new", 16),
+    }
+    tests = [situation(name, series, {"KvledgerSecretsDiffer": 1}) for name, series in differ.items()]
+    tests += [situation(name, series, {}) for name, series in agree.items()]
+    for test in tests[len(differ) :]:  # at no time, not only at the end
+        test["promql_expr_test"][0]["expr"] = 'max_over_time(ALERTS{alertstate="firing"}[3h])'
+    file = tmp_path / "tests.yml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
+    assert "SUCCESS" in promtool("test", "rules", file)
+
+
 def test_each_query_of_the_dashboard_can_be_read(tmp_path):
     rules = [
         {"record": f"panel:{number}", "expr": query.replace("$__rate_interval", "5m")}

@@ -86,11 +86,19 @@ class Site(contextlib.ExitStack):
         (self.folder / name).mkdir()
         return self.enter_context(running_cluster(self.folder / name, 32 * MIB, *flags, owners=owners))
 
+    def secret(self, name):
+        """The path of a secret's file."""
+        file = self.folder / f"{name}.secret"
+        if not file.exists():
+            assert kvledger("secret", "new", str(file)).exit_code == 0
+        return str(file)
+
     def serve(self, *flags, model=None, on=None, planted="", usual=ALWAYS_LOADS, **settings):
         """`vllm serve`, on the local store unless it is `on` a cluster. `planted` names a fault of planted.py."""
         settings = usual | settings
         if on is not None:
-            settings = {"master_server_address": on.master_address, "mode": "standalone-store"} | settings
+            of_cluster = {"master_server_address": on.master_address, "mode": "standalone-store"}
+            settings = of_cluster | {"store_secret": self.secret("common")} | settings
         config = {
             "kv_connector": "MooncakeLedgerConnector",
             "kv_role": "kv_both",
@@ -448,6 +456,30 @@ def two_engines_have_different_keys(site):
     model = site.llama()
     for prefix in ("blue", "green"):
         site.serve(model=model, cache_prefix=prefix)
+    site.idle(64)
+
+
+@fires("SecretsDiffer")
+def two_engines_have_different_secrets(site):
+    model, cluster = site.llama(), site.cluster()
+    for name in ("blue", "green"):
+        site.serve(model=model, on=cluster, store_secret=site.secret(name))
+    site.idle(64)
+
+
+@fires("SecretsDiffer")
+def one_of_two_engines_stores_plain_kv(site):
+    model = site.llama()
+    site.serve(model=model)
+    site.serve(model=model, store_secret="off")
+    site.idle(64)
+
+
+@fires()
+def two_engines_have_their_own_local_stores_and_secrets(site):
+    model = site.llama()
+    for name in ("blue", "green"):
+        site.serve(model=model, embedded_dir=str(site.folder / name), embedded_linger_s=0)
     site.idle(64)
 
 
