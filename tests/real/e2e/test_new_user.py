@@ -105,6 +105,7 @@ def test_the_start_in_its_order_and_then_a_clear_that_is_final(terminal):
 
     first, log = serve_and_ask(terminal, SERVE)
     assert "hit_tokens=" not in log
+    assert "objects are encrypted with secret" in log
     second_terminal = terminal.another()
     second_terminal.run(". ~/kvledger-env/bin/activate")
     with terminal.serving(SERVE) as server:
@@ -118,11 +119,7 @@ def test_the_start_in_its_order_and_then_a_clear_that_is_final(terminal):
     from_disk, log = serve_and_ask(terminal, SERVE_WITH_DISK)
     assert "from_store_disk=320" in log
 
-    with_secret = terminal.another()
-    with_secret.run(". ~/kvledger-env/bin/activate")
-    with_secret.run("kvledger secret new ~/kvledger.secret")
-    with_secret.run("export KVLEDGER_SECRET_FILE=~/kvledger.secret")
-    assert "PASS" in with_secret.run(VERIFY)
+    assert "PASS" in terminal.run(VERIFY)
 
     (namespace,) = {name.split("@")[1] for name in files(terminal)}
     assert namespace in terminal.run("kvledger keys")

@@ -101,6 +101,9 @@ def test_an_engine_of_the_in_tree_connector_migrates(terminal):
         terminal.host.await_master("alpha:50051")
         with terminal.serving(f"{USUAL_COMMAND} {in_tree}"):
             before = ask(terminal)
+            assert "KVLEDGER_STORE_SECRET" in terminal.run(DOCTOR, exit_code=1)
+            terminal.run("kvledger secret new ~/kvledger.secret")
+            terminal.run("export KVLEDGER_STORE_SECRET=~/kvledger.secret")
             (warning,) = problems(terminal.run(DOCTOR))
         assert "eviction_high_watermark_ratio" in warning
         assert "PASS" in terminal.run(VERIFY)

@@ -10,6 +10,7 @@ import yaml
 
 from harness.serving import ROOT
 from tests.real.e2e.rl.replicas import Engine, Site
+from tests.support.commands import kvledger
 
 PAGES = (ROOT / "docs/guides/rl.md", Path(__file__).with_name("frameworks.md"))
 PLACES = {
@@ -41,7 +42,10 @@ def settings_under(heading: str, site: Site) -> Any:
 def replicas_of(framework: str, site: Site, **more: Any) -> list[Engine]:
     """Two replicas. They have different seeds, as in verl and NeMo-RL."""
     file = site.model.parent / "mooncake_config.json"
-    file.write_text(json.dumps(settings_under("The store", site)))
+    store = settings_under("The store", site)
+    file.write_text(json.dumps(store))
+    if not Path(store["store_secret"]).exists():
+        assert kvledger("secret", "new", store["store_secret"]).exit_code == 0
     arguments = settings_under(framework, site)
     for name in PLACES[framework].split("."):
         arguments = arguments[name]
