@@ -8,15 +8,14 @@ from dataclasses import dataclass
 from kvledger.cipher import Cipher, Range, Shape
 from kvledger.local_store.shared_memory import Located, SharedMemory
 from kvledger.mooncake.buffers import Buffer
-from kvledger.mooncake.codes import Code
 from kvledger.mooncake.encrypted import CALL_BYTES, EncryptedClient
 
 FILE_BYTES = 8 * CALL_BYTES
 """Of the shared file, beside twice the size of the staging rows. Only pages that were written take memory."""
 
 
-class _NoRoomError(Exception):
-    """The shared file is full of buffers, because many puts have hung."""
+class _NotSharedError(Exception):
+    """The connection has ended, or the shared file is full of buffers because many puts have hung."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,22 +67,23 @@ class EncryptedMemory(SharedMemory):
     def put(
         self, keys: list[str], pointers: Sequence[int], sizes: list[int], *, keep: bool, owners: Sequence[str] = ()
     ) -> list[int] | None:
-        put, not_sent = super().put, int(Code.CLIENT_CLOSED)
+        put = super().put
 
         def send(names: list[str], places: list[int], stored: list[int]) -> list[int]:
-            return put(names, places, stored, keep=keep, owners=owners) or [not_sent] * len(names)
+            if (codes := put(names, places, stored, keep=keep, owners=owners)) is None:
+                raise _NotSharedError  # the daemon may still read the buffer, so that goes to quarantine
+            return codes
 
         if not self.owners() or not self.owners().issuperset(owners[:1]):  # or each object would be encrypted twice
             return None
         try:
-            codes = self._transit.put(keys, pointers, sizes, send)
-        except _NoRoomError:
+            return self._transit.put(keys, pointers, sizes, send)
+        except _NotSharedError:
             return None
-        return None if not_sent in codes else codes
 
     def _new_buffer(self, size: int) -> Buffer:
         with self._growing:
             if self._staging is None or not self._staging.holds(self._used_bytes, size):
-                raise _NoRoomError
+                raise _NotSharedError
             self._used_bytes += size
             return Buffer(self._staging.address + self._used_bytes - size, size, self._staging)
