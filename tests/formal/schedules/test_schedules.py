@@ -34,11 +34,11 @@ WITH_A_SECRET = {
     "opened and decompressed", "refused from a get", "refused from shared memory",
     "get wrong checksum", "read_file wrong checksum", "get TRANSFER_FAIL", "put TRANSFER_FAIL",
 }  # fmt: skip
-MUST_OCCUR = {
-    Run: TROUBLE,
-    EncryptedRun: WITH_A_SECRET,
-    SecretFileRun: WITH_A_SECRET | {"opened from a file", "refused from a file"},
-}
+WITH_SECRET_FILE = {
+    "store DONE", "encrypted", "opened from a get", "opened from shared memory", "opened from a file",
+    "opened under the old secret", "opened and decompressed", "refused from a get", "refused from a file",
+}  # fmt: skip
+MUST_OCCUR = {Run: TROUBLE, EncryptedRun: WITH_A_SECRET, SecretFileRun: WITH_SECRET_FILE}
 
 
 def repeat(number):
