@@ -32,6 +32,7 @@ from kvledger.identity.namespace import build_keys, engine_facts
 from kvledger.identity.ranks import Ranks
 from kvledger.keys import Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
+from kvledger.local_store.first_conversion import convert_once
 from kvledger.local_store.rejoin import rejoining
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.metadata import RankHandshake
@@ -203,6 +204,8 @@ class Sides:
             if self.attachment is not None and settings.has_auto_size:
                 # Only the scheduler grows the store. It starts last, so the ranks have their memory, and the cache its size.
                 self.attachment.grow_towards(wanted_bytes(self._plan), settings)
+            if self.attachment is not None and self.storage.store_secrets and not self._moves_nothing:
+                convert_once(self.attachment, self.storage)
             self._build_scheduler()
         else:
             self.rank = self._make_rank()

@@ -14,6 +14,7 @@ from typing import Annotated, BinaryIO, NamedTuple
 
 import typer
 
+from kvledger.cli.adoption import adopt
 from kvledger.cli.common import DEFAULT, Commands, TransferConfig, console, settings_of, told
 from kvledger.errors import KvledgerError
 from kvledger.local_store.attachment import own_secret
@@ -127,6 +128,9 @@ def show(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> Non
     """
     with _opened(file, kv_transfer_config, to_change=False) as kept:
         _say(kept.file, kept.materials, kept.rest_of_rotation if len(kept.materials) > 1 else "")
+
+
+secret.command()(adopt)
 
 
 @contextlib.contextmanager

@@ -43,6 +43,9 @@ LISTENS = b"+"
 LONGEST_LINE = 65536
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
+CONVERTED = "/proc/kvledger-converted-with-"
+"""A daemon of 0.9.0 can remember nothing but the names of disk tiers. So this name, with a secret's fingerprint behind it, says
+that the store's plain objects have been converted. No directory can have it."""
 _DEFAULT_DIRECTORY = "/tmp/kvledger-{}"
 """Not by XDG_RUNTIME_DIR, TMPDIR or HOME: a service, a login and a batch job of one user have others."""
 
@@ -200,6 +203,10 @@ class DaemonInfo:
     """Always true. Engines of 0.9.0 read it, and without it, a named tenant would load the default tenant's KV."""
     has_secret: bool = False
     """Whether the daemon takes the request "secret". That of 0.9.0 does not, and its engines have saved plain KV."""
+    has_plain_files: bool = False
+    """Whether the SSD tier had files of 0.9.0 when the store started."""
+    converted_with: str | None = None
+    """The fingerprint in `CONVERTED`, which is left out of `folders`."""
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""
@@ -245,7 +252,10 @@ def read_answer(line: bytes) -> DaemonInfo:
         remedy = "end it with `kvledger store stop`" if values["master_pid"] else "restart that `kvledger store`"
         cause = f"kvledger 0.8.0 or earlier has started this store (process {values['pid']})"
         raise OutdatedStoreError("local store", None, f"{cause}; {remedy}, which keeps its files on the disk")
-    return msgspec.convert(values, DaemonInfo)
+    info = msgspec.convert(values, DaemonInfo)
+    mark = next((name.removeprefix(CONVERTED) for name in info.folders if name.startswith(CONVERTED)), None)
+    folders = [name for name in info.folders if not name.startswith(CONVERTED)]
+    return dataclasses.replace(info, folders=folders, converted_with=mark)
 
 
 def _unless_refused(line: bytes) -> Any:

@@ -15,9 +15,10 @@ from collections.abc import Mapping, MutableMapping
 from concurrent.futures import Future
 from pathlib import Path
 
+from kvledger.local_store.daemon_socket import why_not_private
 from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
-from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, named_root
+from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, folders_in, named_root
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.runtime.times import FLUSH_S
@@ -60,6 +61,25 @@ def buffer_bytes(settings: Settings, environ: Mapping[str, str]) -> int:
     if settings.uses_local_store or settings.ssd_tier_dir is None:
         return owners * _MOONCAKE_BUFFER
     return owners * min(_MOONCAKE_BUFFER, max(_LEAST_BUFFER, settings.segment_bytes // 8 // owners))
+
+
+def conversion_mark(root: Path) -> Path:
+    """This file says that the local store must never convert the plain objects of this SSD tier by itself."""
+    return root / "kvledger-encrypts"
+
+
+def has_files_to_convert(root: Path) -> bool:
+    """Whether a local store of 0.9.0 has left files that no engine has converted yet. Call it before the tier serves."""
+    if os.path.lexists(conversion_mark(root)):
+        return False
+    try:
+        # In a directory that is not private, others could bring files, or remove the mark.
+        if not why_not_private(root) and any(ssd_files.buckets_in(folder) for folder in folders_in(root)):
+            return True
+        conversion_mark(root).touch()
+    except OSError as error:
+        logger.info("the SSD tier in %s cannot be marked: %s", root, error)
+    return False
 
 
 class Disk:

@@ -119,7 +119,7 @@ def _fits_again(crashed: restart.StoreSettings) -> bool:
 
 def _start_launcher(directory: Path, store: restart.StoreSettings, report: int) -> "subprocess.Popen[bytes]":
     disk = {"disk_dir": store.disk_dir, "disk_size": store.disk_size, "enable_offload": store.ssd_tier_dir is not None}
-    environment = _daemon_environment()
+    environment = daemon_environment()
     if store.ssd_tier_dir is not None:
         environment[VARIABLE] = store.ssd_tier_dir
     return subprocess.Popen(
@@ -162,7 +162,7 @@ def _await_launch(launcher: "subprocess.Popen[bytes]", report: socket.socket, di
     raise StoreError("local store", None, f"{reason}: {said.decode('utf-8', 'replace')[-2000:]}")
 
 
-def _daemon_environment() -> dict[str, str]:
+def daemon_environment() -> dict[str, str]:
     """The same environment without GPUs and the secret's path, and with this very package first on the path."""
     package_root = str(Path(__file__).resolve().parents[2])
     inherited = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]

@@ -14,7 +14,7 @@ from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
 )
-from kvledger.local_store.disk import Disk, disk_root
+from kvledger.local_store.disk import Disk, disk_root, has_files_to_convert
 from kvledger.local_store.master import SSD_TIER_FLAGS, end_master, start_master
 from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
@@ -46,6 +46,7 @@ class Store:
         root = disk_root(settings, os.environ)
         self.disk = None if root is None else Disk(root)
         self.secret = None if directory is None else OwnSecret(directory, root)
+        self._has_plain_files = directory is not None and root is not None and has_files_to_convert(root)
         if settings.uses_local_store:
             self.master, rpc_port, self.metrics_port = start_master(*SSD_TIER_FLAGS if root else ())
             storage = Storage(settings=settings, master=f"{LOOPBACK}:{rpc_port}", hostname=LOOPBACK)
@@ -183,6 +184,7 @@ class Store:
             folders=sorted(self._disk_dirs),
             resident_bytes=psutil.Process().memory_info().rss,
             has_secret=self.secret is not None,
+            has_plain_files=self._has_plain_files,
         )
         if (tier := self.disk) is not None:
             size = 0 if tier.is_gone else tier.size

@@ -120,6 +120,12 @@ def load_settings(
     return settings
 
 
+def without_settings(environ: Mapping[str, str]) -> dict[str, str]:
+    """The same environment without the variables that `load_settings` reads."""
+    prefixes, names = (ENVIRONMENT_PREFIX, _DEFAULT_PREFIX), {CONFIG_PATH_VARIABLE, *MOONCAKE_VARIABLES}
+    return {name: value for name, value in environ.items() if not name.startswith(prefixes) and name not in names}
+
+
 def _service_variables(environ: Mapping[str, str]) -> list[str]:
     """Variables that Kubernetes made, and that name no setting."""
     settings = {ENVIRONMENT_PREFIX + name.upper() for name in SPECS}

@@ -14,14 +14,16 @@ import importlib
 import struct
 from collections.abc import Callable, Sequence
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
 from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
 from kvledger.keys import RETIRED, UNCHECKED, KeySpace
 from kvledger.worker.memory.compression import Row
+
+if TYPE_CHECKING:  # `kvledger secret adopt` checks objects without torch
+    import torch
 
 ALL_BITS = (1 << 64) - 1
 ENTRY_BYTES = 16
@@ -53,12 +55,12 @@ class Checksum:
         other.heads_of = heads_of
         return other
 
-    def write(self, rows: torch.Tensor, keys: Sequence[str]) -> None:
+    def write(self, rows: "torch.Tensor", keys: Sequence[str]) -> None:
         """Fill in the trailer of each row."""
         for row, key in zip(rows.numpy(), keys, strict=True):
             self.sign(row, key)
 
-    def wrong(self, rows: torch.Tensor, keys: Sequence[str]) -> list[int]:
+    def wrong(self, rows: "torch.Tensor", keys: Sequence[str]) -> list[int]:
         """`DmaAnything`: the rows that do not hold what was stored under their key."""
         pairs = zip(rows.numpy(), keys, strict=True)
         return [index for index, (row, key) in enumerate(pairs) if not self._accepts(row, key)]

@@ -1,0 +1,77 @@
+"""Checks a plain object of any model by its trailer. An engine knows an object's size and its heads; this code finds them out."""
+
+from collections.abc import Iterator
+from functools import partial
+
+import numpy as np
+import zstandard
+
+from kvledger.keys import CHECKED, COMPRESSED, FORMATS, parse_key
+from kvledger.worker.memory.checksum import ENTRY_BYTES, KeyedChecksum
+from kvledger.worker.memory.compression import Row, unpack
+
+MOST_PARTS = 256
+MOST_PLANES = 4096
+"""In the byte order of direct transfers, an object has a plane for each layer and kernel block, and each plane has all heads."""
+
+
+class IntactCheck:
+    """Objects in a row are mostly alike, so the number of planes of the last object is tried first."""
+
+    def __init__(self) -> None:
+        self._planes = 1
+
+    def __call__(self, key: str, stored: Row) -> bool:
+        """True for formats 0 and 1, which cannot be checked. False, too, if the heads lie in planes of different sizes."""
+        number = FORMATS[key.partition("@")[0]]
+        if number not in (CHECKED, COMPRESSED):
+            return True
+        if self._is_proved(key, stored):
+            return True
+        return number == COMPRESSED and any(self._is_proved(key, row) for row in _unpacked(stored))
+
+    def _is_proved(self, object_key: str, row: Row) -> bool:
+        shard, key = parse_key(object_key).shard, _block_key(object_key)
+        for parts in range(1, min(MOST_PARTS, (len(row) - 1) // ENTRY_BYTES) + 1):
+            checksum = KeyedChecksum(range(shard * parts, (shard + 1) * parts))
+            if checksum.without_sums().proves(row, key):
+                return _has_no_sums(checksum, key, row) or self._has_right_sums(checksum, parts, key, row)
+        return False
+
+    def _has_right_sums(self, checksum: KeyedChecksum, parts: int, key: str, row: Row) -> bool:
+        kv_bytes = len(row) - checksum.trailer_bytes
+        others = range(1, MOST_PLANES + 1 if parts > 1 else 2)
+        for planes in (self._planes, *others):
+            if kv_bytes % (planes * parts) == 0 and checksum.of_scattered_heads(
+                partial(_heads_of, planes=planes, parts=parts)
+            ).proves(row, key):
+                self._planes = planes
+                return True
+        return False
+
+
+def _block_key(object_key: str) -> str:
+    """The key that the tags are made of. It is the same for all shards (`RankObjects.block_keys`)."""
+    start, shard, group, block = object_key.rsplit("@", 3)
+    return "@".join([start, "r0of1" if "of" in shard else "r0", group, block])
+
+
+def _has_no_sums(checksum: KeyedChecksum, key: str, row: Row) -> bool:
+    """Whether a direct transfer has written the object. No engine could check more than its tags."""
+    trailer = np.empty(checksum.trailer_bytes, np.uint8)
+    checksum.sign(trailer, key)
+    return np.array_equal(trailer, row[-len(trailer) :])
+
+
+def _heads_of(kv: Row, *, planes: int, parts: int) -> Row:
+    return np.ascontiguousarray(kv.reshape(planes, parts, -1).swapaxes(0, 1)).reshape(parts, -1)
+
+
+def _unpacked(stored: Row) -> Iterator[Row]:
+    """The objects that these bytes may be a packed form of. The frame begins behind the first half of the object."""
+    data, half = stored.tobytes(), len(stored) // 2
+    while (half := data.find(zstandard.FRAME_HEADER, half + 1)) > 0:
+        row = np.empty(2 * half, np.uint8)
+        row[: len(stored)] = stored
+        if unpack(row, len(stored)):
+            yield row
