@@ -48,6 +48,7 @@ def adopt(
     # These need NumPy, which would slow the start of every other command.
     from kvledger.mooncake.conversion import CONVERTED, DAMAGED, GONE, Conversion, plain_keys
     from kvledger.mooncake.encrypted import encrypted
+    from kvledger.worker.memory.intact import IntactCheck
 
     with told(), contextlib.ExitStack() as stack:
         settings = settings_of(kv_transfer_config)
@@ -69,7 +70,7 @@ def adopt(
         client = stack.enter_context(masters.client(storage, settings.local_buffer_size))
         space = KeySpace(namespace="none", store_secrets=secrets)
         conversion = Conversion(
-            client, encrypted(client, space, settings), partial(stored.sizes, listing.host, listing.port)
+            client, encrypted(client, space, settings), partial(stored.sizes, listing.host, listing.port), IntactCheck()
         )
         told_at, counts = running_time(), conversion.counts
         for _ in conversion.run(keys):

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 
 import numpy as np
+from numpy.typing import NDArray
 
 from kvledger.errors import StoreError
 from kvledger.keys import ENCRYPTED, FORMATS, SEED_GROUP, Note, parse_key
@@ -21,8 +22,6 @@ from kvledger.mooncake.buffers import registered
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import BAD_FILE, Code, describe, is_final, is_no_space, is_store_down
 from kvledger.runtime.clock import running_time
-from kvledger.worker.memory.compression import Row
-from kvledger.worker.memory.intact import IntactCheck
 
 BATCH_BYTES, BATCH_OBJECTS = 32 << 20, 256
 ROOM_TIMEOUT_S = 60.0
@@ -48,10 +47,14 @@ class Conversion:
     """`plain` and `encrypted` are clients of one store. `sizes` gives the bytes of those objects that are still there."""
 
     def __init__(
-        self, plain: StoreClient, encrypted: StoreClient, sizes: Callable[[list[str]], Mapping[str, int]]
+        self,
+        plain: StoreClient,
+        encrypted: StoreClient,
+        sizes: Callable[[list[str]], Mapping[str, int]],
+        is_intact: Callable[[str, NDArray[np.uint8]], bool],
     ) -> None:
         self._plain, self._encrypted, self._sizes = plain, encrypted, sizes
-        self._is_intact = IntactCheck()
+        self._is_intact = is_intact
         self._buffer = registered(plain, BATCH_BYTES)
         self.counts = Counter[str]()
         """How many objects are CONVERTED, GONE before they were read, or DAMAGED. A damaged object stays as it is."""
@@ -133,5 +136,5 @@ def _batches(size_of: Mapping[str, int]) -> Iterator[dict[str, int]]:
         yield batch
 
 
-def _row(address: int, size: int) -> Row:
+def _row(address: int, size: int) -> NDArray[np.uint8]:
     return np.frombuffer(memoryview((ctypes.c_char * size).from_address(address)), np.uint8)
