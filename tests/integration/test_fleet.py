@@ -2,6 +2,7 @@
 
 import ctypes
 import mmap
+import re
 import subprocess
 from pathlib import Path
 
@@ -44,6 +45,19 @@ def test_the_probes_follow_the_store_through_the_death_of_its_master(source, tmp
         owner.terminate()
         assert owner.wait(90) == 0
         assert fleet.failing("owner") == set(containers["owner"].probes)
+
+
+@pytest.mark.parametrize("source", [of_chart, of_compose])
+def test_commands_in_the_engines_container_use_its_secret(source, tmp_path):
+    with Fleet(source("org/model"), tmp_path) as fleet:
+        fleet.start("master")
+        fleet.start("owner")
+        fleet.prepare("engine")
+        shown = fleet.execute("engine", "kvledger", "secret", "show")
+        adopted = fleet.execute("engine", "kvledger", "secret", "adopt", "--master-http=127.0.0.1:9003")
+    [fingerprint] = re.findall(r"^fingerprint of the secret: (\w+)$", shown.stdout, re.MULTILINE)
+    assert "warning" not in shown.stdout
+    assert (adopted.returncode, f"with secret {fingerprint}" in adopted.stdout) == (0, True), adopted.stdout
 
 
 SHARE = """
