@@ -1,6 +1,6 @@
-"""What checksums cost on a remote store: kvledger with its defaults, in turn with kvledger with `integrity: off`.
+"""What checksums cost on a remote store: kvledger with `store_secret: off`, in turn with the same with `integrity: off`.
 
-The local store cannot show this: without checksums an engine gets no shared memory.
+The local store cannot show this: without checksums such an engine gets no shared memory.
 Two deployments with equal settings can differ in speed for as long as they live. So both sides use one store, and each
 repetition has new engines.
 
@@ -46,7 +46,11 @@ def _one_pair(store: Deployment, order: tuple[str, str], rounds: int) -> dict[tu
     with contextlib.ExitStack() as stack:
         sites = {
             side: transfer.start_on(
-                stack, contextlib.nullcontext(store), transfer.BLOCK_BYTES[0], integrity=INTEGRITY[side]
+                stack,
+                contextlib.nullcontext(store),
+                transfer.BLOCK_BYTES[0],
+                integrity=INTEGRITY[side],
+                store_secret="off",
             )
             for side in order
         }

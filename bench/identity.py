@@ -29,6 +29,7 @@ from vllm.model_executor.model_loader.weight_utils import safetensors_weights_it
 
 from bench import llm_process
 from bench.harness import KVLEDGER, RAW, Findings, Options
+from harness.store_secret import store_secret
 from kvledger.identity import digest_cache
 from kvledger.identity.digest_cache import DigestCache
 from kvledger.identity.hub import Snapshot
@@ -113,7 +114,11 @@ def _time_calls(folder: Path, options: Options) -> Times:
 
     with running_local_store(folder / "store", 1 << 30) as store, ExitStack() as engines:
         engines.enter_context(mock.patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"))
-        address = {"master_server_address": store.master_address, "mode": "standalone-store"}
+        address = {
+            "master_server_address": store.master_address,
+            "mode": "standalone-store",
+            "store_secret": store_secret(),
+        }
         sides: dict[str, tuple[str, dict[str, Any]]] = {
             PLAIN: (RAW, {}),
             "kvledger": (KVLEDGER, address),

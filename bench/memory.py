@@ -7,7 +7,6 @@ import contextlib
 import ctypes
 import gc
 import re
-import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +14,8 @@ import torch
 
 from bench import transfer
 from bench.connectors import by_default, remote
+from bench.encryption import Deploy
 from bench.harness import KVLEDGER, Findings, Options, Row, Samples
-from bench.sealing import Deploy, new_secret_file
 
 STATES = ("idle", "after hits and saves")
 
@@ -25,19 +24,18 @@ def run(options: Options) -> Findings:
     """Two rows for each deployment."""
     torch.set_num_threads(1)
     found = Findings()
-    with tempfile.TemporaryDirectory(prefix="bench-") as work:
-        deployments: dict[str, tuple[Deploy, dict[str, Any]]] = {
-            "defaults": (by_default, {}),
-            "with a secret": (by_default, {"secret_file": new_secret_file(work)}),
-            "remote store": (remote, {}),
-        }
-        _held_bytes(by_default, {}, rounds=0)  # the first engine also imports modules
-        for name, (deploy, settings) in deployments.items():
-            held = _held_bytes(deploy, settings, rounds=options.repetitions(3, 1))
-            for state, size in zip(STATES, held, strict=True):
-                samples = Samples(Row(f"host memory of a rank, {name}: {state}", "MiB"))
-                samples.add(KVLEDGER, size / 2**20)
-                found.measures.append(samples.measure())
+    deployments: dict[str, tuple[Deploy, dict[str, Any]]] = {
+        "defaults": (by_default, {}),
+        "without encryption": (by_default, {"store_secret": "off"}),
+        "remote store": (remote, {}),
+    }
+    _held_bytes(by_default, {}, rounds=0)  # the first engine also imports modules
+    for name, (deploy, settings) in deployments.items():
+        held = _held_bytes(deploy, settings, rounds=options.repetitions(3, 1))
+        for state, size in zip(STATES, held, strict=True):
+            samples = Samples(Row(f"host memory of a rank, {name}: {state}", "MiB"))
+            samples.add(KVLEDGER, size / 2**20)
+            found.measures.append(samples.measure())
     return found
 
 

@@ -12,7 +12,7 @@ APART = {
     "eviction": "bench.eviction",
     "record": "bench.record",
     "explain": "bench.explain",
-    "sealing": "bench.sealing",
+    "encryption": "bench.encryption",
     "weights": "bench.weights",
     "identity": "bench.identity",
     "peers": "bench.peers.runs",

@@ -17,6 +17,7 @@ from bench.engine import BenchEngine
 from bench.harness import KVLEDGER, Curve, Findings, Options, Row, Samples, alternating
 from bench.prompts import prompt_of
 from bench.stores import counted, installed
+from kvledger.cipher import Cipher
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.selftest import MARK
 from kvledger_conformance.engine import compat
@@ -122,7 +123,7 @@ def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -
         requests: list[Request] = []
         for end in _groups(scale.prompts, together):
             outcome.seconds += _serve(engine, requests, end)
-            outcome.hits.append(_present(metrics_port, requests[-scale.youngest :]))
+            outcome.hits.append(_present(engine, metrics_port, requests[-scale.youngest :]))
     ours = [key for key in stored if MARK not in key]
     outcome.stored = 100 * len(ours) / scale.blocks
     return outcome
@@ -148,12 +149,20 @@ def _serve(engine: BenchEngine, requests: list[Request], end: int) -> float:
     return time.perf_counter() - begin
 
 
-def _present(metrics_port: int, requests: Sequence[Request]) -> float:
+def _present(engine: BenchEngine, metrics_port: int, requests: Sequence[Request]) -> float:
     """Percent of the requests' blocks that a lookup would find: the leading ones that are there."""
     there = {found for key in list_keys(metrics_port) for found in _HASH.findall(key)}
     blocks = found = 0
     for request in requests:
-        names = [bytes(h).hex() for h in request.block_hashes[:PROMPT_BLOCKS]]
+        names = _as_stored(engine, [bytes(h) for h in request.block_hashes[:PROMPT_BLOCKS]])
         blocks += len(names)
         found += next((i for i, name in enumerate(names) if name not in there), len(names))
     return 100 * found / blocks
+
+
+def _as_stored(engine: BenchEngine, hashes: list[bytes]) -> list[str]:
+    """The hex digits by which the store knows these blocks. kvledger hides vLLM's hashes."""
+    if engine.side != KVLEDGER:
+        return [one.hex() for one in hashes]
+    keys = engine.connector.scheduler_side.keys
+    return [name.rpartition("@")[2] for name in Cipher(keys).names(keys.object_keys(shard=0, names=hashes))]

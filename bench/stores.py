@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from harness.store_secret import store_secret
+
 LONG_QUEUE = {"MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535"}
 """With Mooncake's default queue, the in-tree connector cannot load more than about 64 blocks of 32 layers over TCP."""
 MOONCAKE_EVICTION = ("--eviction_high_watermark_ratio=0.9", "--eviction_ratio=0.05")
@@ -34,7 +36,11 @@ def mooncake_variables(folder: Path, address: str, **other: Any) -> dict[str, st
     }
     path = folder / "mooncake.json"
     path.write_text(json.dumps(settings))
-    return {"MOONCAKE_CONFIG_PATH": str(path), "VLLM_RPC_BASE_PATH": str(folder)}
+    return {
+        "MOONCAKE_CONFIG_PATH": str(path),
+        "VLLM_RPC_BASE_PATH": str(folder),
+        "KVLEDGER_STORE_SECRET": store_secret(),
+    }
 
 
 def offloading_settings(memory_bytes: int, disk: Path | None) -> dict[str, Any]:

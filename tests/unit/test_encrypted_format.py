@@ -14,10 +14,23 @@ from xxhash import xxh3_64_intdigest
 from kvledger.keys import ENCRYPTED, KeySpace, mark
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
-from tests.support.ciphers import decrypt, encrypt
+from tests.support.ciphers import decrypt, encrypt, encrypted_bytes, name_of
 
 PAGE = Path(__file__).resolve().parents[2] / "docs/internals/formats.md"
-INPUTS = ("secret", "cache_prefix", "namespace", "epoch", "shard", "group", "block_hash", "kv", "salt", "nonce")
+INPUTS = (
+    "secret",
+    "cache_prefix",
+    "namespace",
+    "epoch",
+    "shard",
+    "group",
+    "block_hash",
+    "kv",
+    "salt",
+    "nonce",
+    "plain_key",
+)
+ZEROS = 1_200_000
 
 
 @pytest.fixture(scope="module")
@@ -59,7 +72,23 @@ def by_the_formulas(given):
         "content": content.hex(),
         "aes_key": aes_key.hex(),
         "object": (ciphertext + salt + nonce + tag).hex(),
-    }
+    } | format_5(given["plain_key"], secret, salt, nonce)
+
+
+def format_5(plain_key, secret, salt, nonce):
+    names_key, objects_key, fingerprint = (
+        hmac.digest(secret, b"kvledger 4 " + word, "sha256") for word in (b"names", b"objects", b"fingerprint")
+    )
+    start, shard, group, block = plain_key.rsplit("@", 3)
+    digest = hashlib.blake2b(f"{start}@{block}".encode(), key=names_key, person=b"block", digest_size=32).hexdigest()
+    name = f"kvl5{start[4:]}@{shard}@{group}@{fingerprint[:8].hex()}{digest[:48]}"
+    cipher = AESGCM(hmac.digest(objects_key, salt + name.encode(), "sha256"))
+    pieces = [
+        cipher.encrypt(nonce[:-1] + bytes([nonce[-1] ^ index]), bytes(size), struct.pack("<II", index, 3))
+        for index, size in enumerate([524288, 524288, ZEROS - 2 * 524288])
+    ]
+    whole = b"".join([*(piece[:-16] for piece in pieces), salt, nonce, *(piece[-16:] for piece in pieces)])
+    return {"name_5": name, "object_5": hashlib.sha256(whole).hexdigest()}
 
 
 def row(hex_digits):
@@ -113,3 +142,10 @@ def test_kvledger_opens_the_object_of_the_vector(vector):
     plain = np.zeros(1000, np.uint8)
     size = decrypt(secret_of(vector), vector["store_key"], row(vector["object"]), plain)
     assert plain[:size].tobytes().hex() == vector["content"]
+
+
+def test_kvledger_writes_format_5_as_the_vector_does(vector, monkeypatch):
+    monkeypatch.setattr(os, "urandom", lambda _: bytes.fromhex(vector["salt"] + vector["nonce"]))
+    stored = encrypted_bytes(secret_of(vector), vector["plain_key"], bytes(ZEROS))
+    assert name_of(secret_of(vector), vector["plain_key"]) == vector["name_5"]
+    assert hashlib.sha256(stored).hexdigest() == vector["object_5"]
