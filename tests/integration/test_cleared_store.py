@@ -7,6 +7,7 @@ import pytest
 from bench.harness import KVLEDGER
 from bench.scheduler import WithoutModel
 from harness.faults import Fault, Gate
+from harness.store_secret import store_secret
 from kvledger.cli import stored
 from kvledger.mooncake.master_http import list_keys
 from kvledger.protocol import Kind
@@ -112,7 +113,7 @@ def test_a_scheduler_that_only_saves_starts_without_a_store():
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         extra = {"master_server_address": f"127.0.0.1:{deaf.getsockname()[1]}", "enable_lookup": False}
-        engine = WithoutModel(KVLEDGER, SHAPE, extra)
+        engine = WithoutModel(KVLEDGER, SHAPE, extra | {"store_secret": store_secret()})
     engine.add(PROMPT)
     step = engine.scheduler.schedule()
     engine.connector.shutdown()

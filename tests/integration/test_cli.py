@@ -17,6 +17,7 @@ from packaging.requirements import Requirement
 from typer.testing import CliRunner, Result
 
 import kvledger as package
+from harness.store_secret import store_secret
 from kvledger.cli import gauges
 from kvledger.cli.app import app
 from kvledger.cli.doctor import round_trip
@@ -49,7 +50,9 @@ def kvledger(monkeypatch):
 
 
 def config(extra: dict[str, Any] | None = None, **changes: Any) -> str:
-    """What `vllm serve` gets."""
+    """What `vllm serve` gets. An engine on a master has a secret."""
+    if extra and "master_server_address" in extra:
+        extra = {"store_secret": store_secret(), **extra}
     return json.dumps({"kv_connector": NAME, "kv_role": "kv_both", "kv_connector_extra_config": extra or {}, **changes})
 
 
@@ -113,6 +116,7 @@ BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
     "a truth value that is text": (config({"lookup_async": "maybe"}), {}, "lookup_async"),
     "settings that do not go together": (config({"staging_bytes": "1MiB"}), {}, "max_batch_bytes"),
     "a file that is not there": (config(), {"MOONCAKE_CONFIG_PATH": "/nowhere.json"}, "/nowhere.json"),
+    "a master without a secret": (config(), {"MOONCAKE_MASTER": "127.0.0.1:1"}, "setting store_secret = 'auto'"),
     "more memory than there is": (
         config({"master_server_address": "127.0.0.1:1", "global_segment_size": "1000TiB"}), {}, "global_segment_size",
     ),
@@ -394,11 +398,11 @@ def test_the_doctor_tests_the_store_of_a_storage_node_without_vllm(bare, bare_ma
     node = bare | {"PYTHONPATH": os.pathsep.join([bare["PYTHONPATH"], str(tmp_path)])}
     node |= {"KVLEDGER_MODE": "standalone-store", "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
 
-    def doctor(master, *options):
-        run = python("-S", "-m", "kvledger", "doctor", *options, **node, MOONCAKE_MASTER=master)
+    def doctor(master, *options, **more):
+        run = python("-S", "-m", "kvledger", "doctor", *options, **node, **more, MOONCAKE_MASTER=master)
         return run.returncode, [line for line in run.stdout.splitlines() if not line.startswith("ok")], run.stdout
 
-    code, [wrong], _ = doctor(bare_master)
+    code, [wrong], _ = doctor(bare_master, KVLEDGER_STORE_SECRET="off")
     assert (code, "vLLM is not installed" in wrong, "--storage-node" in wrong) == (1, True, True)
     code, others, output = doctor(bare_master, "--storage-node")
     assert (code, others, "a test object was written and read back" in output) == (0, [], True), output

@@ -8,7 +8,9 @@ import pytest
 from typer.testing import CliRunner
 
 from kvledger.cli.app import app
+from kvledger.local_store.migration import old_objects
 from kvledger.mooncake.ssd_folder import SsdFolder
+from tests.support.ciphers import decrypted_bytes
 from tests.support.disks import QUICK_TIER, disk_store, without_self_tests
 from tests.support.live import PROMPT, live_engine
 from tests.support.processes import wait_until
@@ -36,6 +38,18 @@ def assert_loads_everything(engine):
     engine.assert_outputs()
 
 
+def assert_only_ciphertext(engine, disk):
+    """Each object in the files decrypts with the engine's secret, and neither its KV nor its block's hash is in any file."""
+    objects = [(stored.key, bucket.read(stored)) for bucket, stored in old_objects(disk)]
+    files = b"".join(file.read_bytes() for file in disk.rglob("*") if file.is_file())
+    assert {name for name, _ in objects} >= set(keys_of_blocks(engine))
+    for name, data in objects:
+        plain = decrypted_bytes(engine.key_space.store_secrets[0], name, data)
+        assert plain
+        assert plain[:32] not in files
+    assert not any(block_hash.hex().encode() in files for block_hash in engine.names)
+
+
 def test_each_rank_has_its_own_files_and_serves_them_after_a_restart(tmp_path, disk):
     two_ranks = OWNER | {"ranks": 2, "heads": 2, "enable_offload": True}
     with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as cold:
@@ -43,6 +57,7 @@ def test_each_rank_has_its_own_files_and_serves_them_after_a_restart(tmp_path, d
         store.await_eviction(keys_of_blocks(cold))
         assert cold.poisoned() == []
         assert len(without_self_tests(file.read_text("latin-1") for file in disk.rglob("*.bucket"))) == 10
+        assert_only_ciphertext(cold, disk)
     with disk_store(tmp_path, "--enable_offload=true") as store, live_engine(store, **two_ranks) as warm:
         assert_loads_everything(warm)
     assert sorted(path.name for path in disk.iterdir() if path.is_dir()) == ["kvledger-0", "kvledger-1"]

@@ -8,6 +8,7 @@ import subprocess
 import pytest
 from typer.testing import CliRunner
 
+from harness.store_secret import store_secret
 from kvledger.cli import doctor
 from kvledger.cli.app import app
 from kvledger.local_store.master import end_master
@@ -53,6 +54,7 @@ def settings_for(master: str, **more: str):
 
 def test_mooncakes_default_flags_give_a_warning_and_no_failure(start_master):
     variables = {"MOONCAKE_MASTER": start_master(""), "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB"}
+    variables["KVLEDGER_STORE_SECRET"] = store_secret()
     result = CliRunner().invoke(app, ["doctor", "--json"], env=variables)
     report = json.loads(result.stdout)
     assert (result.exit_code, report["well"]) == (0, True)

@@ -51,7 +51,7 @@ class Watched:
         """Hashes of the blocks of which the store has every rank's shard, under keys that are looked up."""
         shards: dict[bytes, set[int]] = {}
         epoch = self.engine.connector.scheduler_side.view().ledger.epoch
-        for parsed in map(parse_key, self.engine.stored_keys()):
+        for parsed in map(parse_key, map(self.engine.key_of, self.engine.stored_keys())):
             if parsed.namespace.partition(".")[2] == epoch:
                 shards.setdefault(parsed.block_hash, set()).add(parsed.shard)
         return {block_hash for block_hash, found in shards.items() if len(found) == self.engine.shape.ranks}
@@ -109,7 +109,9 @@ def test_a_block_that_a_lookup_misses_is_told_as_removed_and_as_stored_when_it_i
     one.serve(PROMPT)
     one.engine.pool.evict_blocks(set(range(1, one.engine.shape.num_blocks)))
     lost = bytes(one.engine.requests["0"].block_hashes[2])
-    assert one.engine.clients["rank0"].remove([k for k in one.engine.stored_keys() if lost.hex() in k]) == [0]
+    assert one.engine.clients["rank0"].remove(
+        [k for k in one.engine.stored_keys() if lost.hex() in one.engine.key_of(k)]
+    ) == [0]
     gate = hold(one.engine.clients["rank0"], "put")
     one.engine.add("again", PROMPT)
     one.engine.run(gate.reached.is_set)

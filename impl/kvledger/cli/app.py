@@ -9,15 +9,16 @@ import os
 import random
 import sys
 import time
+from collections import Counter
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 from rich.live import Live
 from rich.table import Table
 
 from kvledger import __version__
-from kvledger.cli import clearing, event_timeline, masters, stored, stored_files, timeline, unlisted
+from kvledger.cli import clearing, event_timeline, hidden, masters, stored, stored_files, timeline, unlisted
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told, wide_console
 from kvledger.cli.doctor import examine, examine_storage_node
 from kvledger.cli.explain.command import explain
@@ -231,10 +232,12 @@ def keys(
             with masters.noting_failure(files, failures):
                 memory = masters.listing(masters.find(stack, settings, master_http), master_http)
         files.scan()
-        found = files.sizes.keys() | (memory.keys if memory else set())
-        spaces, others = stored.by_namespace(found, stored.tags_read_by(settings))
+        listed = memory.keys if memory else set()
+        objects = hidden.Objects(files.sizes.keys() | listed, hidden.known_secrets(memory) if memory else ())
+        copies = _Copies(objects.by_name(listed), objects.by_name(files.sizes))
+        spaces, others = stored.by_namespace(copies.in_memory.keys() | copies.in_files, stored.tags_read_by(settings))
         gaps = list(unlisted.gaps(settings, memory, files))
-        rows = [_described(space, sample, memory, files) for _, space in sorted(spaces.items())]
+        rows = [_described(space, sample, copies, memory, files) for _, space in sorted(spaces.items())]
         served = _models(engine or [])
     for row in rows:
         own = stored.fingerprint_in(row["namespace"])
@@ -254,6 +257,7 @@ def keys(
             console.print(f"the files are in {' and '.join(tier.place for tier in files.tiers)}")
         if others:
             console.print(f"{others} other keys")
+        _say_secrets(rows, objects.fingerprints)
         if len(rows) > 1 and not engine:
             console.print("to see each namespace's model, add --engine URL for each server")
     unlisted.say([gap for gap in gaps if gap.misleads or not as_json])
@@ -273,28 +277,49 @@ def _models(engines: list[str]) -> set[tuple[str, str]]:
     return {named for url in engines for named in gauges.models(url)}
 
 
+class _Copies(NamedTuple):
+    """The key of each object in each place, by its name (`hidden.Objects`)."""
+
+    in_memory: dict[str, str]
+    in_files: dict[str, str]
+
+
+def _say_secrets(rows: list[dict[str, Any]], known: set[str]) -> None:
+    for row in rows:
+        if counts := row["secrets"]:
+            parts = [
+                f"{count} not encrypted" if one == hidden.PLAIN else f"{count} with secret {one}"
+                for one, count in counts.items()
+            ]
+            console.print(f"the objects of {row['namespace']} in memory: {', '.join(parts)}")
+    if any(row["files"] and row["secrets"].keys() - known - {hidden.PLAIN} for row in rows):
+        console.print("without its secret in store_secret, an object that is both in memory and in a file counts twice")
+
+
 def _described(
-    space: stored.Namespace, sample: int, memory: masters.Listing | None, files: stored_files.Files
+    space: stored.Namespace, sample: int, copies: _Copies, memory: masters.Listing | None, files: stored_files.Files
 ) -> dict[str, Any]:
     """One namespace in figures. Its bytes are those of some objects, taken for all. A sample is read from each tier."""
-    wanted = max(sample, 10)
-    chosen = random.sample(space.keys, min(wanted, len(space.keys)))
-    in_memory: dict[str, int] = {}
-    if memory is not None and (listed := [key for key in chosen if key in memory.keys]):
-        in_memory = stored.sizes(memory.host, memory.port, listed)
-    size_of = {key: in_memory.get(key) or files.sizes[key] for key in chosen if key in in_memory or key in files.sizes}
-    sampled = list(size_of)[:sample]
-    lost = {key for key in sampled if key in files.sizes and files.is_broken(key)}
-    if memory is not None and (to_get := {key: in_memory[key] for key in sampled if key in in_memory}):
+    in_memory, in_files = copies
+    chosen = random.sample(space.keys, min(max(sample, 10), len(space.keys)))
+    size_of = {name: files.sizes[in_files[name]] for name in chosen if name in in_files}
+    name_of = {in_memory[name]: name for name in chosen if name in in_memory}
+    stored_sizes = stored.sizes(memory.host, memory.port, list(name_of)) if memory is not None and name_of else {}
+    size_of |= {name_of[key]: size for key, size in stored_sizes.items()}
+    sampled = set([name for name in chosen if name in size_of][:sample])
+    lost = {name for name in sampled if name in in_files and files.is_broken(in_files[name])}
+    if memory is not None and (to_get := {key: size for key, size in stored_sizes.items() if name_of[key] in sampled}):
         with masters.client(memory.storage, stored.buffer_for(to_get)) as client:
-            lost.update(stored.read_back(client, to_get))
+            lost.update(name_of[key] for key in stored.read_back(client, to_get))
+    secrets = Counter(hidden.secret_in(in_memory[name]) for name in space.keys if name in in_memory)
     return {
         "namespace": space.name,
         "ranks": max(map(len, space.ranks.values()), default=0),
         "blocks": len(space.shards),
         "whole": space.whole,
         "objects": len(space.keys),
-        "files": sum(key in files.sizes for key in space.keys),
+        "files": sum(name in in_files for name in space.keys),
+        "secrets": {fingerprint: count for fingerprint, count in secrets.most_common() if fingerprint},
         "bytes": round(sum(size_of.values()) / max(1, len(size_of)) * len(space.keys)),
         "sampled": min(sample, len(space.keys)),
         "read_back": len(sampled) - len(lost),

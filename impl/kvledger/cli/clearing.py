@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 
 import typer
 
-from kvledger.cli import masters, stored, stored_files
+from kvledger.cli import hidden, masters, stored, stored_files
 from kvledger.cli.common import console, error_console
 from kvledger.errors import StoreError
 from kvledger.keys import tag_in
@@ -52,8 +52,10 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
         _mind_other_tenants(stack, namespace, given, stores)
         is_blind = any(listing.is_blind for listing in listings)
         wanted = set() if choices.force or is_blind else _listed(namespace, tags, listings, files, failures)
+        objects = hidden.Objects(wanted, hidden.known_secrets(listings[-1]) if wanted and listings else ())
+        names = objects.by_name(wanted).keys()
         if not choices.yes:
-            what = f"{len(wanted) or 'all'} objects of {namespace}" + (", also those in use" if choices.force else "")
+            what = f"{len(names) or 'all'} objects of {namespace}" + (", also those in use" if choices.force else "")
             typer.confirm(f"remove {what}?", abort=True)
         with files.clearing():
             removed_files = files.remove(namespace)
@@ -76,7 +78,8 @@ def clear(namespace: str, given: Settings, choices: Choices) -> None:
             masters.end_if_failed(failures)
             raise typer.BadParameter(f"the store has no object of {namespace!r}; `kvledger keys` lists the namespaces")
         if not failures and wanted:
-            console.print(f"{len(wanted.difference(left, *staying.values()))} of {len(wanted)} objects removed")
+            remaining = objects.by_name(left.union(*staying.values()))
+            console.print(f"{len(names - remaining.keys())} of {len(names)} objects removed")
         elif not failures and stores:
             console.print(f"{removed} objects removed")
         _say_rest(namespace, files, removed_files, has_left=bool(left), has_tier=has_tier)

@@ -27,12 +27,13 @@ from types import SimpleNamespace
 from typing import Any, ParamSpec
 
 from kvledger import __version__
-from kvledger.cli import disk_check, master_flags, stored
+from kvledger.cli import disk_check, hidden, master_flags, masters, stored
 from kvledger.cli.stored_files import inherited_disk_dir
-from kvledger.errors import KvledgerError
+from kvledger.errors import KvledgerError, StoreError
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, ENCRYPTED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
+from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.host.addresses import own_address
 from kvledger.mooncake.host.installed import (
@@ -44,6 +45,7 @@ from kvledger.mooncake.host.installed import (
 )
 from kvledger.mooncake.host.memory import check_segment
 from kvledger.mooncake.host.transport import PEERMEM_REMEDY, check_transport, lacks_peermem
+from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.native_log import held_back
 from kvledger.mooncake.selftest import self_test
 from kvledger.plugin import NAME
@@ -76,6 +78,8 @@ SERVER = "vllm.entrypoints.cli.serve"
 """The module of `vllm serve`."""
 TEST_SEGMENT_BYTES = 64 << 20
 """What the doctor gives to a store that has no room, if the engine would give it memory, too."""
+MOST_LISTED_KEYS = 1_000_000
+"""Listing more keys would keep the master busy for seconds."""
 INSTALL = "pip install 'kvledger[cuda13]'"
 INSTALL_FOR_CPU = (  # PyPI has no torch for CPU alone, and vLLM does not start beside what it has in place of the last three
     "pip install --no-deps torch==2.13.0 --index-url https://download.pytorch.org/whl/cpu && "
@@ -128,7 +132,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: without_vllm(config, environ, model),
         lambda: _quietly(with_vllm(config)),
         lambda: model_is_known(model) if model else iter(()),
-        lambda: round_trip(settings_in(config, environ)),
+        lambda: round_trip(settings_in(config, environ), with_secrets=True),
         lambda: old_store(settings_in(config, environ)),
         lambda: disk(settings_in(config, environ)),
         lambda: eviction(settings_in(config, environ)),
@@ -488,8 +492,11 @@ def _folders(settings: Settings) -> Findings:
 
 
 @_check
-def round_trip(settings: Settings, node_bytes: int = 0) -> Findings:
-    """Join the store as an engine does, put an object, and get it back. `node_bytes` is the memory of a storage node."""
+def round_trip(settings: Settings, node_bytes: int = 0, *, with_secrets: bool = False) -> Findings:
+    """Join the store as an engine does, put an object, and get it back. `node_bytes` is the memory of a storage node.
+
+    `with_secrets` also compares the engine's secret with those of the stored objects, for which the master lists all keys.
+    """
     with contextlib.ExitStack() as stack:
         if settings.uses_local_store:
             attachment = ensure_local_store(settings, role="check", lingers=False)
@@ -501,6 +508,7 @@ def round_trip(settings: Settings, node_bytes: int = 0) -> Findings:
         has_room = _tested(storage, 0, needs_room=not own_bytes)
         if not has_room and own_bytes:
             has_room = _tested(storage, min(own_bytes, TEST_SEGMENT_BYTES), needs_room=True)
+        remarks = list(_store_secrets(storage)) if with_secrets else []
     where = f"the store at {storage.master}"
     if has_room:
         yield Finding(True, f"{where} works: a test object was written and read back")
@@ -510,6 +518,27 @@ def round_trip(settings: Settings, node_bytes: int = 0) -> Findings:
             "pieces, or the tenant's quota is used up; start a storage node (kvledger store), use mode 'embedded' with a "
             "global_segment_size, or raise the quota"
         )
+    yield from remarks
+
+
+@_check
+def _store_secrets(storage: Storage) -> Findings:
+    """The local store's own secret, and the objects that an engine would miss because of its secret."""
+    settings = storage.settings
+    secrets = with_store_secrets(storage).store_secrets
+    if secrets and settings.uses_own_secret:
+        yield Finding(True, f"the local store's own secret is {secrets[0].fingerprint}")
+    if settings.secret_file is not None or storage.master_http is None:
+        return  # `secret_file` hides the namespaces, too
+    try:
+        if read_metrics(storage.master_http).get("key_count", 0) > MOST_LISTED_KEYS:
+            yield Finding(True, "the store is large, so only `kvledger keys` lists the secrets of its objects")
+            return
+        keys = masters.listing(storage, None).keys
+    except StoreError:  # the HTTP port may be closed, which `eviction` tells
+        return
+    for line in hidden.unshared(keys, settings, secrets):
+        yield Finding(True, f"but {line}")
 
 
 def _tested(storage: Storage, segment_bytes: int, *, needs_room: bool) -> bool:

@@ -74,7 +74,7 @@ BESIDE_NIXL = OWN | {
     ],
 )
 def test_expandable_segments_get_a_remark_where_an_engine_would_not_start(config, variable, remarks):
-    environ = {variable: "expandable_segments:True", "MOONCAKE_MASTER": "127.0.0.1:1"}
+    environ = {variable: "expandable_segments:True", "MOONCAKE_MASTER": "127.0.0.1:1", "KVLEDGER_STORE_SECRET": "off"}
     said = remarks_in(doctor.without_vllm(config, environ))
     assert sum(f"remove expandable_segments from {variable}" in remark for remark in said) == remarks
 
