@@ -5,8 +5,7 @@ from functools import partial
 
 from conformance.event_traces.scenarios import FAULTS_OF, MANY_CALLS, Scenario, by_name
 from harness.faults import Fault
-from harness.faulty_connector import LostReplyError, connect_slow_store
-from kvledger.assembly import Parts
+from harness.faulty_connector import LostReplyError, WrappedParts, connect_slow_store
 from kvledger.connector import MooncakeLedgerConnector
 
 
@@ -33,4 +32,4 @@ def _faults(name: str) -> list[Fault]:
 class FaultyConnector(MooncakeLedgerConnector):
     """The connector itself; only its ranks' clients lie now and then."""
 
-    parts = Parts(connect_store=partial(connect_slow_store, faults=_faults))
+    parts = WrappedParts(connect_store=partial(connect_slow_store, faults=_faults))

@@ -14,10 +14,13 @@ from kvledger_conformance.suite.scenarios import SCENARIOS
 
 PROPERTY = "wrong-objects-refused"
 DAMAGED = [(s, a["kind"]) for s in SCENARIOS if s.breaks == PROPERTY for a in s.script if a["do"] == "damage"]
-# A check must be seen to fail, and the checksum would refuse the wrong bytes first.
-UNCHECKED = targets.KVLEDGER.with_options(integrity="off")
+# A check must be seen to fail, and the checksum or the cipher would refuse the wrong bytes first.
+NO_CHECKS = {"integrity": "off", "store_secret": "off"}
+UNCHECKED = targets.KVLEDGER.with_options(**NO_CHECKS)
 NOTICES = {
     "staged": (targets.KVLEDGER, DAMAGES),
+    "only the cipher": (targets.KVLEDGER.with_options(integrity="off"), DAMAGES),
+    "only the checksum": (targets.KVLEDGER.with_options(store_secret="off"), DAMAGES),
     "direct": (targets.KVLEDGER.with_options(transfer_mode="direct"), targets.find("kvledger-direct").damages),
     "off": (UNCHECKED, ()),
     "in-tree": (targets.VLLM, ()),
@@ -65,7 +68,7 @@ def test_the_option_chooses_the_damage_and_a_finding_replays_without_it(monkeypa
     monkeypatch.setattr(runner, "SCENARIOS", [s for s, kind in DAMAGED if kind == "flip"])
     monkeypatch.setattr(runner, "SCENARIO_SHRINK_S", 0.0)
     direct = ["--machines", "none", "--target", "kvledger-direct"]
-    unchecked = ["--machines", "none", "--extra", json.dumps({"integrity": "off"})]
+    unchecked = ["--machines", "none", "--extra", json.dumps(NO_CHECKS)]
     assert cli.main(unchecked) == cli.EXIT_BROKEN
     assert cli.main([*unchecked, "--damage", "none"]) == cli.EXIT_HOLDS
     assert cli.main(direct) == cli.EXIT_HOLDS

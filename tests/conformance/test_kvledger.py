@@ -55,8 +55,18 @@ def test_scenario_breaks_nothing(mode, depth, scenario):
 
 @pytest.mark.deep
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
-def test_scenario_breaks_nothing_with_a_secret(scenario, tmp_path):
-    """The suite cannot look into an encrypted object, so it reads each object back through the connector."""
+def test_scenario_breaks_nothing_without_a_secret(scenario):
+    try:
+        violation = replay(find("kvledger").with_options(store_secret="off"), scenario.shape, scenario.script)
+    except Impossible as error:
+        pytest.skip(str(error))
+    assert violation is None, violation.story
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.name)
+def test_scenario_breaks_nothing_with_secret_file(scenario, tmp_path):
+    """The suite cannot find the block of such a key, so it reads each object back through the connector."""
     secret_file = tmp_path / "secret"
     secret_file.touch(mode=0o600)
     secret_file.write_text(random.Random(0).randbytes(32).hex())

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 import zmq
 
+from harness.store_secret import store_secret
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
@@ -140,14 +141,15 @@ def test_a_right_connector_breaks_nothing_in_a_whole_run(run, name):
 
 @pytest.mark.long
 def test_kvledger_named_as_a_class_breaks_nothing(run):
-    status, text, result = run(KVLEDGER_AS_CLASS)
+    status, text, result = run(KVLEDGER_AS_CLASS, "--extra", json.dumps({"store_secret": store_secret()}))
     assert status == cli.EXIT_HOLDS, text
     assert set(result["not_checked"]) == {"wrong-objects-refused", "refines-the-model"}
 
 
 def test_any_target_can_have_late_forwards():
     """On CPU tensors kvledger waits for no event, which is wrong if a forward is late and the save is not held."""
-    target = dataclasses.replace(loading.target_for(KVLEDGER_AS_CLASS, None), late_forwards=True)
+    extra = json.dumps({"store_secret": store_secret()})
+    target = dataclasses.replace(loading.target_for(KVLEDGER_AS_CLASS, extra), late_forwards=True)
     with Edit("protocol.rank:RankLedger.accept", "job.kind is Kind.STORE", "False").applied():
         assert broken(judged(target, LATE_FORWARD)) == "stored-bytes-right"
 

@@ -291,6 +291,7 @@ class Engine:
 
     def name_in(self, key: str) -> bytes | None:
         """The hash of an object: of those in its key the one of most tokens."""
+        key = self.world.plain_key(key)
         known = [h for h in tuple(self.names) if h.hex() in key]
         return max(known, key=lambda h: len(self.names[h]), default=None)
 
@@ -300,7 +301,7 @@ class Engine:
             return
         name, weights = self.name_in(key), transfer.notes.get("weights", self.weights)
         self.puts.append(Put(key, data, rank, weights))
-        got = _images(data, self.shape.slots)
+        got = _images(self.world.plain_bytes(key, data), self.shape.slots)
         if name is None:
             wrong = any(c in (GARBAGE, 0) for image in got for c in image)
         else:

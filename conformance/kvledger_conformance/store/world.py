@@ -48,6 +48,9 @@ class World:
     on_commit: Callable[[Transfer, str, bytes], None] = lambda _transfer, _key, _data: None
     on_begin: Callable[[Transfer], None] = lambda _transfer: None
     on_read: Callable[[Transfer], None] = lambda _transfer: None
+    plain_key: Callable[[str], str] = lambda key: key
+    plain_bytes: Callable[[str, bytes], bytes] = lambda _key, data: data
+    """Both let the suite look into an encrypted object; see `Setup.reveal`."""
     reached: set[tuple[str, str, str]] = field(default_factory=set)
     """Gates at which a call has arrived while they were closed."""
     hook_thread: int | None = None

@@ -425,11 +425,12 @@ class Driver:
 
     def do_evict(self, index: int, all_ranks: bool = False) -> None:
         """The store drops an object: of one rank, or of all."""
-        keys = sorted(self.world.objects)
+        plain = self.world.plain_key
+        keys = sorted(self.world.objects, key=plain)
         require(keys, "nothing is stored")
         key = keys[index % len(keys)]
-        name = next((h.hex() for h in self.engine.names if h.hex() in key), key)
-        gone = [k for k in keys if name in k] if all_ranks else [key]
+        name = next((h.hex() for h in self.engine.names if h.hex() in plain(key)), plain(key))
+        gone = [k for k in keys if name in plain(k)] if all_ranks else [key]
         self.engine.lost_objects = True
         self.note(f"evicted {self.world.evict(gone)} object(s)")
 

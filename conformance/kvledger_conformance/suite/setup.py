@@ -83,6 +83,13 @@ class Setup:
         self._stack.enter_context(mock.patch.object(owner, name, staticmethod(wrapped) if is_static else wrapped))
         self._world.intercepted.add(operation)
 
+    def reveal(self, key: Callable[[str], str], data: Callable[[str, bytes], bytes]) -> None:
+        """Let the suite check each put of a connector that hides its keys or encrypts its objects.
+
+        `key` turns a stored key into one with vLLM's block hash. `data` gets a stored key and its object, and gives the KV.
+        """
+        self._world.plain_key, self._world.plain_bytes = key, data
+
     def environment(self, **variables: str) -> None:
         """Set environment variables."""
         self._stack.enter_context(mock.patch.dict(os.environ, variables))

@@ -230,10 +230,13 @@ def _around_kvledger(_clock: Callable[[], float], _address: str) -> Any:
 
 
 def _prepare_kvledger(setup: Setup) -> dict[str, Any]:
-    """Every bound of kvledger is measured by the suite's clock."""
+    """Every bound of kvledger is measured by the suite's clock, and the suite can read what kvledger encrypts."""
     from kvledger_conformance.suite import kvledger
 
-    kvledger.drive(setup.follow_clock())
+    kvledger.drive(setup.follow_clock(), setup.folder)
+    hidden = kvledger.HiddenObjects()
+    setup.at_end(hidden.close)
+    setup.reveal(hidden.plain_key, hidden.plain_bytes)
     return {} if setup.shape.token_s else _SECOND_PER_STEP
 
 

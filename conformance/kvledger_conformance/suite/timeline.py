@@ -67,11 +67,12 @@ class Watch:
     def _whose(self, transfer: Transfer, block: int) -> str:
         """Of a put, the request whose block hashes are in its keys; else who had the block when the transfer was first seen."""
         if "whose" not in transfer.notes:
+            keys = list(map(self._engine.world.plain_key, transfer.keys))
             by_hash = (
                 name
                 for name, request in self._engine.all_requests()
                 if transfer.operation == "put"
-                and any(bytes(h).hex() in key for h in request.block_hashes for key in transfer.keys)
+                and any(bytes(h).hex() in key for h in request.block_hashes for key in keys)
             )
             transfer.notes["whose"] = next(by_hash, self._last.get(block, "?"))
         return str(transfer.notes["whose"])

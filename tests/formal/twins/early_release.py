@@ -5,8 +5,7 @@ The audit and the equality check must see what comes of it. If they do not, they
 
 from typing import Any
 
-from harness.faulty_connector import connect_slow_store
-from kvledger.assembly import Parts
+from harness.faulty_connector import WrappedParts, connect_slow_store
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.scheduler.side import SchedulerSide
 
@@ -25,4 +24,4 @@ class EarlyReleaseSide(SchedulerSide):
 class EarlyReleaseConnector(MooncakeLedgerConnector):
     """kvledger, but with `EarlyReleaseSide`."""
 
-    parts = Parts(connect_store=connect_slow_store, scheduler_side=EarlyReleaseSide)
+    parts = WrappedParts(connect_store=connect_slow_store, scheduler_side=EarlyReleaseSide)
