@@ -78,7 +78,7 @@ def owned(owner: "subprocess.Popen[str]") -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("families", [("ipv6", "ipv4"), ("ipv4",), ("ipv6",)], ids="-and-".join)
-def test_an_engine_loads_what_one_on_another_host_has_stored(families):
+def test_an_engine_loads_what_one_on_another_host_has_stored(families, tmp_path):
     master = on_page("mooncake_master --rpc_address=::" if families == ("ipv6",) else "mooncake_master")
     with two_hosts() as (alpha, beta):
         for host in (alpha, beta):
@@ -87,7 +87,9 @@ def test_an_engine_loads_what_one_on_another_host_has_stored(families):
             alpha.await_master(MASTER)
             with running(alpha, on_page("MOONCAKE_MASTER=")) as owner:
                 owned(owner)
-                told(beta, f"kvledger doctor --kv-transfer-config {config_on_page()}")
+                told(alpha, on_page("kvledger secret new").replace("~", str(tmp_path)))
+                secret = on_page("export ").removeprefix("export ").replace("~", str(tmp_path))
+                told(beta, f"{secret} kvledger doctor --kv-transfer-config {config_on_page()}")
                 assert loaded(alpha, 100) == [False]
                 assert loaded(beta, 100, 500) == [True, False]
                 assert loaded(alpha, 500) == [True]
