@@ -1,11 +1,13 @@
-"""`secret_file` through the real connector: who shares, what others can see, and how a secret is changed."""
+"""`secret_file` and `store_secret` through the real connector: who shares, what others can see, and how a secret is changed."""
 
 import base64
 import ctypes
+import itertools
 import logging
 import os
 import pickle
 import struct
+from pathlib import Path
 
 import pytest
 import torch
@@ -22,6 +24,7 @@ from kvledger_conformance.engine.compat import STATE
 from tests.integration.test_events import Watched
 from tests.integration.test_metrics import FrontEnd
 from tests.support import clients
+from tests.support.ciphers import decrypted_bytes
 from tests.support.fleets import (
     ALL_HIT,
     BLOCKS,
@@ -62,6 +65,67 @@ def objects_of(engine):
 
 def files_in(folder):
     return {entry.key: file_of(folder, entry.key) for entry in folder.entries()}
+
+
+def contents(objects):
+    return {key: decrypted_bytes(Secret(FIRST), key, data) for key, data in objects.items()}
+
+
+@pytest.fixture
+def with_store_secret(start, tmp_path):
+    """Starts an engine whose `store_secret` has these secrets."""
+    numbers = itertools.count()
+    return lambda *materials, **settings: start(
+        store_secret=write_secrets(tmp_path / f"store{next(numbers)}", *materials), **settings
+    )
+
+
+class TestTheDefault:
+    @pytest.mark.parametrize("over_tcp", [False, True], ids=["shared memory", "tcp"])
+    @pytest.mark.parametrize(("writers", "readers"), [(1, 4), (4, 1), (2, 2)])
+    def test_tensor_parallel_sizes_share_objects_of_many_pieces(
+        self, start, store, other_store, monkeypatch, writers, readers, over_tcp
+    ):
+        monkeypatch.setattr("kvledger.cipher.PIECE_BYTES", 1000)
+        shape = {"on": other_store if over_tcp else store, "heads": 4, "cell_floats": 64}
+        serve_all(start(ranks=writers, **shape))
+        reader = start(ranks=readers, **shape)
+        assert serve_all(reader) == ALL_HIT
+        assert not faults_of(reader)
+        assert (reader.clients["rank0"].calls("get") > 0) == over_tcp
+
+    def test_engines_with_different_secrets_share_the_disk_tier_and_not_the_memory(self, with_store_secret, folder):
+        serve_all(with_store_secret(FIRST, disk_dir=str(folder.root)))
+        assert serve_all(with_store_secret(SECOND, role="kv_consumer")) == NO_HIT
+        assert serve_all(with_store_secret(SECOND, disk_dir=str(folder.root))) == ALL_HIT
+
+    def test_a_file_gets_the_sum_that_its_object_lacked_in_memory(self, start, folder):
+        serve_all(start())
+        reader = start(disk_dir=str(folder.root))
+        assert serve_all(reader) == ALL_HIT
+        empty_memory(reader)
+        for key, data in files_in(folder).items():
+            Path(folder.path(key)).write_bytes(bytes([data[0] ^ 1]) + data[1:])
+        assert serve_all(reader) == NO_HIT
+        assert faults_of(reader)["read_file wrong checksum"] >= len(PROMPTS)
+
+    def test_the_old_store_of_an_upgrade_gives_only_encrypted_objects(self, start, store, other_store):
+        serve_all(start(on=other_store, store_secret="off"))
+        serve_all(start(on=other_store), PROMPTS[:3])
+        both = f"{other_store.master_address} to {store.master_address}"
+        assert serve_all(start(master_server_address=both, lookup_timeout_s=20.0)) == ALL_HIT[:3] + NO_HIT[3:]
+
+    @pytest.mark.parametrize("shape", [{}, SHAPES["window"], SHAPES["recurrent"], {"heads": 2, "ranks": 2}], ids=str)
+    def test_the_prompts_that_are_used_during_a_rotation_stay(self, with_store_secret, shape):
+        before = with_store_secret(FIRST, **shape | {"ranks": 1})
+        during, after = with_store_secret(SECOND, FIRST, **shape), with_store_secret(SECOND, **shape)
+        serve_all(before)
+        front = FrontEnd(during)
+        assert serve_all(during, PROMPTS[:4]) == ALL_HIT[:4]
+        assert front.value("old_secret_blocks_total") > 0
+        assert serve_all(after) == ALL_HIT[:4] + NO_HIT[4:]
+        assert serve_all(before) == ALL_HIT, "engines that have not restarted yet keep their hits"
+        assert not faults_of(during)
 
 
 class TestSharing:
@@ -112,16 +176,17 @@ class TestSharing:
         assert not faults_of(packing) + faults_of(plain) + faults_of(far)
 
     @pytest.mark.parametrize("over_tcp", [False, True], ids=["shared memory", "tcp"])
-    def test_memory_and_folder_get_each_others_objects_unchanged(self, start, store, other_store, folder, over_tcp):
+    def test_memory_and_folder_get_each_others_content_unchanged(self, start, store, other_store, folder, over_tcp):
         on = other_store if over_tcp else store
         writer, reader = start(FIRST, on=on, ranks=2), start(FIRST, on=on, ranks=2, disk_dir=str(folder.root))
         serve_all(writer)
-        stored = objects_of(writer)
+        stored = contents(objects_of(writer))
+        assert all(stored.values())
         assert serve_all(reader) == ALL_HIT
-        assert files_in(folder) == stored
+        assert contents(files_in(folder)) == stored
         empty_memory(reader)
         assert serve_all(reader) == ALL_HIT
-        assert objects_of(reader) == stored
+        assert contents(objects_of(reader)) == stored
         reader.assert_right()
 
     @pytest.mark.parametrize(
@@ -292,13 +357,19 @@ class TestWhatOthersSee:
         assert self.findings(engine, folder) == set()
         assert (engine.clients["rank0"].calls("get") > 0) == over_tcp
 
+    @pytest.mark.parametrize("over_tcp", [False, True], ids=["shared memory", "tcp"])
+    def test_by_default_only_the_disk_tier_shows_kv_or_hashes(self, start, store, other_store, folder, over_tcp):
+        engine = start(on=other_store if over_tcp else store, ranks=2, disk_dir=str(folder.root))
+        found = {line for line in self.findings(engine, folder) if "file" not in line}
+        assert found == {"namespace in keys", "cache_prefix in keys"}
+
     def test_registered_memory_does_not_show_what_the_process_had_there_before(self, start, folder, monkeypatch):
         empty = torch.empty
         monkeypatch.setattr(torch, "empty", lambda *size, **options: empty(*size, **options).fill_(ord("x")))
         assert b"x" * 16 not in self.public_places(start(FIRST), folder)["registered memory"]
 
     def test_the_search_finds_everything_without_a_secret(self, start, folder):
-        assert self.findings(start(ranks=2, disk_dir=str(folder.root)), folder) >= {
+        assert self.findings(start(ranks=2, disk_dir=str(folder.root), store_secret="off"), folder) >= {
             *(f"KV in {place}" for place in ("objects", "files", "registered memory")),
             *(f"{name} in {place}" for name in ("block hash", "namespace") for place in ("keys", "file names")),
             "cache_prefix in keys",

@@ -1,5 +1,6 @@
 """Engines hit the objects and the files that earlier releases have stored. `samples/README.md` describes the samples."""
 
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,17 @@ from vllm.lora.request import LoRARequest
 from vllm.sampling_params import SamplingParams
 from vllm.v1.request import Request
 
-from kvledger.keys import parse_key
+from harness.store_secret import store_secret
+from kvledger.keys import KeySpace, parse_key
+from kvledger.mooncake.conversion import CONVERTED, Conversion, plain_keys
+from kvledger.mooncake.encrypted import encrypted
 from kvledger.mooncake.master_http import list_keys
+from kvledger.secret import Secret
+from kvledger.settings.loading import load_settings
+from kvledger.settings.secret_file import read_materials
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.disk.usage import OWN_BYTES, cost
+from kvledger.worker.memory.intact import IntactCheck
 from kvledger_conformance.engine.compat import STATE
 from tests.support import workers
 from tests.support.calls import with_calls
@@ -37,6 +45,7 @@ OTHER_READERS = [
     (FORMAT_1, "four heads, direct", {"ranks": 2}),
     (FORMAT_1, "four heads, direct", {"transfer_mode": "auto", "protocol": "rdma"}),  # with rdma, auto meant direct
     ("3b29f12", "two ranks", {"ranks": 1}),
+    ("d0d1ca46", "two ranks", {"ranks": 1}),
     ("3b29f12", "four heads", {"compression": "zstd"}),
 ]
 """The commit, the name of its engine, and what differs in today's engine."""
@@ -47,6 +56,7 @@ IN_CI = {
     ("1a1d6a3", "compressed, smaller"),
     ("e2db1c6", "encrypted and compressed, smaller"),
     ("71efb5e8", "tenant, plain"),
+    ("d0d1ca46", "default"),
 }
 
 
@@ -84,16 +94,33 @@ def client(store):
 
 
 @pytest.fixture
-def fill(client):
-    """Begins with an empty store, and returns a function that puts a sample's objects there."""
+def fill(client, store):
+    """Begins with an empty store, and returns a function that puts a sample's objects there.
+
+    The function then converts the plain objects as an operator does, unless the engines shall stay `plain`.
+    """
     assert client.remove_by_prefix("kvl", force=True) >= 0
 
-    def fill(name, leave_out=()):
+    def fill(name, leave_out=(), *, plain=False):
         for key, data in sample(name)["objects"].items():
             if parse_key(key).group not in leave_out:
                 assert put_bytes(client, [key], bytes.fromhex(data)) == [0]
+        if not plain:
+            adopt(store)
 
     return fill
+
+
+def adopt(store):
+    settings = load_settings({"store_secret": store_secret()}, {})
+    keys = KeySpace(namespace="none", store_secrets=tuple(map(Secret, read_materials(store_secret()))))
+    client = client_of(store.master_address)
+    conversion = Conversion(client, encrypted(client, keys, settings), client.sizes, IntactCheck())
+    try:
+        list(conversion.run(plain_keys(list_keys(store.metrics_port))))
+    finally:
+        client.close(5.0)
+    assert set(conversion.counts.elements()) <= {CONVERTED}
 
 
 def hit_of(store, commit, name, **changes):
@@ -102,8 +129,8 @@ def hit_of(store, commit, name, **changes):
     settings = written["settings"] | changes
     if commit == TENANTLESS and "tenant_id" in settings:
         settings["read_tenantless"] = True
-    if "secret_file" in settings:
-        settings["secret_file"] = str(Path(settings["secret_file"]).resolve())
+    for field in {"secret_file", "store_secret"} & settings.keys():
+        settings[field] = str(Path(settings[field]).resolve()) if settings[field] != "off" else "off"
     prompt = list(range(100, 130)) if "hit" in written else PROMPT
     with live_engine(store, **settings) as engine:
         hit = engine.serve_with("a", prompt, adapter=make_adapter(Path("adapter")) if "adapter" in written else None)
@@ -122,12 +149,21 @@ def promised_hit(commit, name):
 @on_the_writers_vllm
 @pytest.mark.parametrize(("commit", "name", "changes"), cases("objects", OTHER_READERS))
 def test_an_object_is_hit(store, fill, commit, name, changes):
-    fill(f"objects-{commit}")
+    written = sample(f"objects-{commit}")["engines"][name]["settings"]
+    fill(f"objects-{commit}", plain=(written | changes).get("transfer_mode") == "direct")
     if commit == FORMAT_1:  # it has no checksum, so an engine reads it only on request, and then stores it again
         assert hit_of(store, commit, name, **changes, role="kv_consumer") == 0
         assert hit_of(store, commit, name, **changes, read_format_1=True) == 16
         changes = changes | {"role": "kv_consumer"}
     assert hit_of(store, commit, name, **changes) == promised_hit(commit, name)
+
+
+@on_the_writers_vllm
+@pytest.mark.parametrize("commit", ["3b29f12", "71efb5e8"])
+def test_an_object_that_nobody_has_converted_is_hit_only_without_a_secret(store, fill, commit):
+    fill(f"objects-{commit}", plain=True)
+    assert hit_of(store, commit, "plain", role="kv_consumer") == 0
+    assert hit_of(store, commit, "plain", store_secret="off") == 16
 
 
 @on_the_writers_vllm
@@ -138,6 +174,10 @@ def test_a_file_is_hit(store, tmp_path, commit, name, changes):
     assert hit_of(store, commit, name, **changes, disk_dir=str(disk)) == promised_hit(commit, name)
 
 
+def formats_in(engine):
+    return Counter(engine.key_of(name)[:4] for name in engine.stored_keys())
+
+
 def test_one_hit_may_have_blocks_of_both_formats(engines):
     with writing_format_1():
         old = engines()
@@ -146,14 +186,13 @@ def test_one_hit_may_have_blocks_of_both_formats(engines):
         engine.add("a", PROMPT[:tokens])
         engine.assert_right()
     assert (reader.connector.snapshot()["hit_tokens"], reader.connector.snapshot()["load_jobs"]["done"]) == (16, 1)
-    assert len(reader.stored_keys()) == 4
+    assert formats_in(reader) == {"kvl1": 4, "kvl2": 4}
 
 
 def test_compressed_objects_are_hit_by_their_own_kind_and_disturb_no_other_engine(engines):
     writer, reader, plain = engines(compression="zstd"), engines(compression="zstd"), engines()
     assert [engine.serve("a", PROMPT) for engine in (writer, plain, reader)] == [0, 0, 16]
-    assert {key[:4] for key in writer.stored_keys()} == {"kvl3"}
-    assert len(writer.stored_keys()) == len(plain.stored_keys())
+    assert formats_in(writer) == {"kvl2": 4, "kvl3": 4}
     assert reader.connector.snapshot()["load_jobs"]["done"] == 1
     reader.assert_outputs()
     plain.assert_right()

@@ -1,13 +1,12 @@
 """`kvledger secret adopt`: encrypts the plain objects of a running store. `mooncake/conversion.py` does the work."""
 
 import contextlib
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from kvledger.cli import masters, stored
+from kvledger.cli import masters
 from kvledger.cli.common import DEFAULT, TransferConfig, console, fail, settings_of, told
 from kvledger.keys import KeySpace, parse_key, tag_in
 from kvledger.local_store.attachment import show_local_store
@@ -69,9 +68,7 @@ def adopt(
         console.print(f"encrypting {len(keys)} objects with secret {secrets[0].fingerprint}")
         client = stack.enter_context(masters.client(storage, settings.local_buffer_size))
         space = KeySpace(namespace="none", store_secrets=secrets)
-        conversion = Conversion(
-            client, encrypted(client, space, settings), partial(stored.sizes, listing.host, listing.port), IntactCheck()
-        )
+        conversion = Conversion(client, encrypted(client, space, settings), client.sizes, IntactCheck())
         told_at, counts = running_time(), conversion.counts
         for _ in conversion.run(keys):
             if running_time() > told_at + PROGRESS_EVERY_S:
