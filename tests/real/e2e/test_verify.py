@@ -15,6 +15,7 @@ import requests
 from harness.cluster import running_cluster
 from harness.model import default_model
 from harness.plan import ONE_THREAD_PER_RANK
+from harness.store_secret import store_secret
 from kvledger.mooncake.master_http import list_keys
 from tests.support import warm
 from tests.support.demos import BOUND_S
@@ -80,13 +81,15 @@ def production(tmp_path):
     ):
         objects.put(range(2))
         http = f"127.0.0.1:{cluster.metrics_port}"
-        yield cluster, {"MOONCAKE_MASTER": cluster.master_address, "KVLEDGER_MASTER_HTTP": http}
+        variables = {"MOONCAKE_MASTER": cluster.master_address, "KVLEDGER_MASTER_HTTP": http}
+        yield cluster, variables | {"KVLEDGER_STORE_SECRET": store_secret()}
 
 
-def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, production, temporary):
+@pytest.mark.parametrize("setting", ["STORE_SECRET", pytest.param("SECRET_FILE", marks=pytest.mark.long)])
+def test_a_right_engine_passes_and_leaves_the_store_as_it_was(start, model, production, temporary, setting):
     cluster, variables = production
     variables["KVLEDGER_DISK_DIR"] = str(temporary / "disk")
-    variables["KVLEDGER_SECRET_FILE"] = str(temporary / "secret")
+    variables[f"KVLEDGER_{setting}"] = str(temporary / "secret")
     (temporary / "secret").write_text(random.Random(0).randbytes(32).hex())
     server = ["--api-key", "secret", "--served-model-name", "mine", "--port", cluster.metrics_port]
     # On a CPU with AVX-512 BF16, vLLM keeps the state in float32. A step of 512 tokens is then too short for a long prompt.
