@@ -19,7 +19,7 @@ from typing import Any
 import hypothesis
 from hypothesis import strategies as st
 
-from tests.simulated.generated.story import TENSOR_ADAPTER, Setup, Story, Turn
+from tests.simulated.generated.story import SECRET_FILES, TENSOR_ADAPTER, Setup, Story, Turn
 from tests.simulated.published.catalog import MODELS, RECIPES, Deployment, config_of
 
 MOST_RANKS = 8
@@ -35,6 +35,7 @@ FRACTIONS = st.builds(lambda high, low: (100 * high + low) / 10_000, PERCENT, PE
 SETTINGS = {
     "disk_dir": (0.25, ["disk"]),
     "secret_file": (0.15, ["secret"]),
+    "store_secret": (0.35, ["off", "secret", "rotated", "rotated"]),
     "record_dir": (0.3, ["records"]),
     "compression": (0.1, ["zstd"]),
     "transfer_mode": (0.2, ["direct"]),
@@ -51,7 +52,7 @@ SETTINGS = {
     "read_format_1": (0.1, [True]),
     "min_load_tokens": (0.1, [40, 500]),
     "cache_prefix": (0.1, ["team"]),
-    "tenant_id": (0.1, ["team"]),
+    "tenant_id": (0.2, ["team"]),
     "log_requests": (0.2, [True]),
     "save_decode_cache": (0.7, [True]),
     "trust_media_names": (0.3, [True]),
@@ -279,6 +280,8 @@ def setups(draw: st.DrawFn, model: str | None = None, *, without_local_cache: bo
     if settings.keys() & {"secret_file", "compression", "disk_dir"}:  # these need staging memory and checksums
         settings.pop("transfer_mode", None)
         settings.pop("integrity", None)
+    if settings.get("store_secret") in SECRET_FILES:  # direct transfers cannot encrypt
+        settings.pop("transfer_mode", None)
     roles = draw(weighted({"kv_both": 3, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
     drawn_flags = draw(flags(deployment))
     variables = {}

@@ -21,8 +21,9 @@ from unittest import mock
 from vllm.config import KVTransferConfig
 from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
 
-from kvledger.assembly import Parts
+from harness.faulty_connector import WrappedParts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.generated.audit import Audit
 from tests.simulated.generated.ballast import Ballast
 from tests.simulated.generated.client import MOMENTS, Client
@@ -34,6 +35,7 @@ from tests.simulated.generated.pool import NEAR_EVICTION, Pool
 from tests.simulated.generated.prefills import Prefills, check_receipt
 from tests.simulated.generated.records import Records, impossible_causes
 from tests.simulated.generated.reference import Reference
+from tests.simulated.generated.rotation import move_to_old_secret
 from tests.simulated.generated.sibling import Sibling
 from tests.simulated.generated.story import WORDS, Finding, Setup, Story, Text, Turn, is_picture, texts_of
 from tests.simulated.generated.trainer import Trainer
@@ -67,6 +69,8 @@ def connector_config(setup: Setup, folder: Path, engine: int | None) -> KVTransf
         settings["quarantine_s"] = 1
     for name in settings.keys() & {"disk_dir", "record_dir", "secret_file"}:
         settings[name] = str(folder / settings[name])
+    if setup.store_secret_file:
+        settings["store_secret"] = str(folder / setup.store_secret_file)
     if engine is not None and not setup.looks_up(engine):
         settings["enable_lookup"] = False
     common = {"kv_role": "kv_both" if engine is None else setup.roles[engine], "kv_load_failure_policy": "recompute"}
@@ -82,13 +86,13 @@ class Fleet:
     """It needs a process of its own."""
 
     def __init__(self, model: Model, setup: Setup, folder: Path) -> None:
-        self._objects = Objects()
-        self._incidents = Incidents(setup, self._objects)
+        self._objects, self._hidden = Objects(), HiddenObjects()
+        self._incidents = Incidents(setup, self._objects, self._hidden)
         # The test starts thousands of ranks, and the self-tests would take half of each start.
-        MooncakeLedgerConnector.parts = Parts(self_tests=False, connect_store=self._incidents.connect_store)
+        MooncakeLedgerConnector.parts = WrappedParts(self_tests=False, connect_store=self._incidents.connect_store)
         self._is_muted = False
         self._model = model
-        self._tier = LowerTier(setup.tier, folder) if setup.tier else None
+        self._tier = LowerTier(setup.tier, folder, self._objects, self._hidden) if setup.tier else None
         if self._tier:
             setup = replace(setup, settings=setup.settings | self._tier.settings)
         self._setup = setup
@@ -107,6 +111,9 @@ class Fleet:
         self._incidents.trainers = self._trainers
         self._reference = Reference(model, setup)
         side = child_of(self._engines[0].scheduler.connector).scheduler_side
+        self._keys = side.keys
+        if setup.uses_store(0) and bool(side.keys.memory_secrets) != setup.encrypts:
+            raise Finding("wrong secret", f"the engine has the secrets {side.keys.memory_secrets}")
         self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), side.keys)
         self._clients: list[Client] = []
         self._judged = 0
@@ -286,6 +293,10 @@ class Fleet:
         for pool, account in zip(self._pools, self._accounts, strict=True):
             pool.overwrite_free_blocks()
             account.cache_reset(is_done=True)
+        if self._keys.store_secrets[1:] and what != "all":
+            self._seen["rotation: objects of the old secret"] += move_to_old_secret(
+                self._objects, self._hidden, self._keys
+            )
         if self._tier and what == "memory":
             self._tier.fill_from_memory()
         if self._tier and what == "all":

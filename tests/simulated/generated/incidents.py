@@ -10,6 +10,7 @@ from vllm.v1.request import RequestStatus
 from harness.faults import Fault, FaultyStore
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
+from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.generated.client import MOMENTS, Client
 from tests.simulated.generated.story import Setup, Turn
 from tests.simulated.generated.trainer import Steps, Trainer
@@ -20,11 +21,11 @@ FULL_STEPS = 30
 
 
 class Incidents:
-    def __init__(self, setup: Setup, objects: Objects) -> None:
+    def __init__(self, setup: Setup, objects: Objects, hidden: HiddenObjects) -> None:
         self.seen: Counter[str] = Counter()
         self.has_store_failed = False
         self.trainers: list[Trainer] = []
-        self._setup, self._objects = setup, objects
+        self._setup, self._objects, self._hidden = setup, objects, hidden
         self._stores: list[FaultyStore] = []
         self._open: list[Steps] = []
         self._before_loads: list[Callable[[], None]] = []
@@ -123,7 +124,7 @@ class Incidents:
             last = client.request.num_computed_tokens // client.engine.model.hash_tokens
             for block_hash in client.request.block_hashes[last - 1 : last]:
                 for keys in self._objects.keys_by_group().values():
-                    for key in filter(lambda key, name=block_hash: name.hex() in key, keys):
+                    for key in filter(lambda key, name=block_hash: name.hex() in self._hidden.plain_key(key), keys):
                         self._objects.remove(key)
                         self.has_store_failed = True
                         self.seen["store: objects lost before their load"] += 1

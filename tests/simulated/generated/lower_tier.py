@@ -9,17 +9,17 @@ ends with two more retries, the second on an empty memory.
 
 import contextlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 from harness.cluster import running_master
-from kvledger.keys import is_note
+from kvledger.keys import HIDDEN
 from kvledger.local_store.attachment import show_local_store
-from kvledger.mooncake.master_http import list_keys
 from kvledger.settings.loading import load_settings
-from kvledger.tiers.interface import Rows, Stored
+from kvledger.tiers.interface import Stored
 from kvledger.tiers.kinds import KINDS
+from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.published.client import STORE_BYTES
+from tests.simulated.published.trial import Objects
 from tests.support.database import Database, database_file
 from tests.support.stores import client_of, put_bytes
 
@@ -27,10 +27,9 @@ from tests.support.stores import client_of, put_bytes
 class LowerTier:
     """`kind` is a value of `Setup.tier`."""
 
-    def __init__(self, kind: str, folder: Path) -> None:
-        self._kind = kind
+    def __init__(self, kind: str, folder: Path, objects: Objects, hidden: HiddenObjects) -> None:
+        self._kind, self._objects, self._hidden = kind, objects, hidden
         self._store = show_local_store(load_settings({}, os.environ))
-        self._memory = client_of(self._store.master_address)
         self._stack = contextlib.ExitStack()
         self.settings: dict[str, str] = {}
         """What the engines need for this tier."""
@@ -55,15 +54,13 @@ class LowerTier:
 
     def fill_from_memory(self) -> None:
         if self._kind == "old store":
-            for key, row, _ in self._blocks_in_memory():
-                put_bytes(self._old, [key], bytes(row))
+            for name, data in self._objects.blocks():
+                put_bytes(self._old, [name], data)
         elif self._kind == "read-only database":
-            self._database.write_new(list(self._blocks_in_memory()))
+            self._database.write_new([self._for_tier(name, data) for name, data in self._objects.blocks()])
 
-    def _blocks_in_memory(self) -> Iterator[Stored]:
-        """A full store may evict an object meanwhile."""
-        keys = [key for key in list_keys(self._store.metrics_port) if key.startswith("kvl") and not is_note(key)]
-        for key, (_, size, _) in zip(keys, self._memory.locate(keys), strict=True):
-            rows = Rows.new(1, size)
-            if size and self._memory.get([key], [[rows.address(0)]], [[size]]) == [size]:
-                yield Stored(key, rows.memory, size)
+    def _for_tier(self, name: str, data: bytes) -> Stored:
+        """Only `secret_file` encrypts the objects of a tier."""
+        if name.startswith(f"kvl{HIDDEN}@"):
+            name, data = self._hidden.plain_key(name), self._hidden.plain_bytes(name, data)
+        return Stored(name, memoryview(data), len(data))

@@ -18,11 +18,11 @@ from vllm.config import KVEventsConfig
 from tests.simulated.generated import draws, lines
 from tests.simulated.generated.fleet import Fleet, connector_config
 from tests.simulated.generated.shrink import shrink
-from tests.simulated.generated.story import Finding, Setup, Story, Turn, as_json, kind_of
+from tests.simulated.generated.story import SECRET_FILES, Finding, Setup, Story, Turn, as_json, kind_of
 from tests.simulated.published.catalog import Deployment
 from tests.simulated.published.engine import REQUEST_LIMIT_S, Engine
 from tests.simulated.published.model import Model, build_model
-from tests.support.secret_files import FIRST, write_secrets
+from tests.support.secret_files import write_secrets
 
 STORIES_BY_RANKS = {1: 8, 2: 8, 4: 5, 8: 3}
 """The time of a story grows with its ranks."""
@@ -133,8 +133,8 @@ def search(
 
 
 def _build(deployment: Deployment, setup: Setup, folder: Path) -> Model:
-    if name := setup.settings.get("secret_file"):
-        write_secrets(folder / name, FIRST)
+    for name, materials in SECRET_FILES.items():
+        write_secrets(folder / name, *materials)
     os.environ.update(setup.variables)
     flags = dict(setup.flags)
     if flags.pop("enable_kv_cache_events", False):  # the default publisher would open a port

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from tests.simulated.published.catalog import Deployment
+from tests.support.secret_files import FIRST, SECOND
 
 WORDS = range(100, 9000)
 STOP_TOKEN = 7
@@ -16,6 +17,7 @@ PICTURE_STEP = 10_000
 """In a text, each token of a picture is the picture's length times this number, plus the picture's own number."""
 TENSOR_ADAPTER = 3
 """This adapter has no files. A call writes it into the ranks."""
+SECRET_FILES = {"secret": [FIRST], "rotated": [SECOND, FIRST]}
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,7 @@ class Setup:
     flags: dict[str, Any] = field(default_factory=dict)
     """Further arguments of vLLM."""
     settings: dict[str, Any] = field(default_factory=dict)
-    """Settings of kvledger. `disk_dir`, `record_dir` and `secret_file` are relative to a temporary folder."""
+    """Settings of kvledger. Paths are relative to a temporary folder, which has the files of `SECRET_FILES`."""
     roles: tuple[str, str] = ("kv_both", "kv_both")
     second_looks_up: bool = True
     second_caches: bool = False
@@ -59,6 +61,17 @@ class Setup:
     @property
     def has_tiers(self) -> bool:
         return self.tier is not None or "disk_dir" in self.settings
+
+    @property
+    def store_secret_file(self) -> str | None:
+        """With an old store, the engines name their master, and so must name a secret, too."""
+        value = self.settings.get("store_secret", "secret" if self.tier == "old store" else None)
+        return value if value in SECRET_FILES else None
+
+    @property
+    def encrypts(self) -> bool:
+        is_off = self.settings.get("store_secret") == "off" or self.settings.get("transfer_mode") == "direct"
+        return "secret_file" in self.settings or not is_off
 
     @property
     def asks_for_write_back(self) -> bool:

@@ -66,6 +66,16 @@ def test_a_hit_from_an_emptied_memory_is_demanded_of_the_lower_tier(trials, tier
         assert report["counts"][f"hits: demanded of the {tier}"] == 1
 
 
+@pytest.mark.long
+def test_a_hit_is_demanded_of_a_named_tenants_old_secret(trials):
+    settings = {"store_secret": "rotated", "tenant_id": "team"}
+    setup = Setup.parse({"deployment": {"model": "gpt-oss 120B", "ranks": 1}, "settings": settings})
+    story = [{"adds": 200}, {"parent": 0, "keeps": 200, "adds": 1, "engine": 1, "empties": "vllm"}]
+    report = ask(trials, setup, story=story)
+    assert report["finding"] is None
+    assert report["counts"]["rotation: objects of the old secret"] > 0
+
+
 @pytest.mark.parametrize("name", STORIES)
 def test_a_story_that_once_failed_passes(replay, name):
     finding = replay(name)

@@ -1,12 +1,14 @@
 """The requests that each deployment gets. A trial only reports what happened, and the tests judge the report."""
 
 import contextlib
+import ctypes
 import dataclasses
 import json
 import os
 import random
 import tempfile
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,10 +30,12 @@ from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.published.catalog import ENGRAM, MODELS, Deployment
 from tests.simulated.published.engine import Engine, child_of
 from tests.simulated.published.model import Model, build_model, engine_config
 from tests.support.storage import client_at
+from tests.support.stores import put_bytes
 
 KEYS_PER_QUERY = 50
 TURN_TOKENS = 3
@@ -208,6 +212,17 @@ class Objects:
                     found[parse_key(key).group].append(key)
         return found
 
+    def blocks(self) -> Iterator[tuple[str, bytes]]:
+        """The name and the stored bytes of each block's object. A full store may evict an object meanwhile."""
+        names = [name for group in self.keys_by_group().values() for name in group]
+        for name, (_, size, _) in zip(names, self._client.locate(names), strict=True):
+            row = ctypes.create_string_buffer(size)
+            if size and self._client.get([name], [[ctypes.addressof(row)]], [[size]]) == [size]:
+                yield name, row.raw
+
+    def put(self, name: str, data: bytes) -> bool:
+        return put_bytes(self._client, [name], data) == [0]
+
     def total_bytes(self, keys: list[str]) -> int:
         batches = (keys[start : start + KEYS_PER_QUERY] for start in range(0, len(keys), KEYS_PER_QUERY))
         return sum(sum(sizes("127.0.0.1", self._port, batch).values()) for batch in batches)
@@ -223,7 +238,7 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
     With `disk_dir` the store's memory is emptied first, so the hit comes from files.
     """
     disk_dir = load_settings({}, os.environ).disk_dir
-    choose = random.Random(0)
+    choose, hidden = random.Random(0), HiddenObjects()  # the trial's process ends with it
 
     def tokens(count: int) -> list[int]:
         return choose.choices(range(100, 9000), k=count)
@@ -245,7 +260,7 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
         group = next(entry["group"] for entry in stored if entry["kind"] == "full")
         if disk_dir:
             engine.wait_for_files()
-            DiskTier(Path(disk_dir)).remove(keys[group][-1])
+            DiskTier(Path(disk_dir)).remove(hidden.plain_key(keys[group][-1]))
         objects.remove(keys[group][-1])
 
     answers["lost_object"] = engine.ask(prompt + tokens(TURN_TOKENS), before_load=lose_one_object)
