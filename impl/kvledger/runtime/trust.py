@@ -79,8 +79,11 @@ class Walk:
         Where everybody may write, anybody can make an entry that looks like a member's. The exception is a volume with
         Kubernetes' `fsGroup`, which only the pods that mount it can reach.
         """
-        is_open = self.facts.st_mode & stat.S_IWOTH and not place.is_mount_point(self.path)
-        return Access() if is_open else Access.of(self.here)
+        access = Access.of(self.here)
+        if not self.facts.st_mode & stat.S_IWOTH:
+            return access
+        has_fs_group = access.group > 0 and access.includes_this_process() and place.is_mount_point(self.path)
+        return access if has_fs_group else Access()
 
     def trusts(self, facts: os.stat_result, fellows: Access) -> bool:
         """Whether an entry may have this owner."""

@@ -18,7 +18,7 @@ from kvledger.cli.doctor import round_trip
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
-from kvledger.errors import StoreError
+from kvledger.errors import ConfigError, StoreError
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.local_store.launch import modest_size
@@ -26,6 +26,7 @@ from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM
 from kvledger.observe.store_watch import space_of
+from kvledger.runtime import trust
 from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
 from kvledger.settings.secret_file import read_secrets
 from kvledger.settings.storage import Storage
@@ -67,6 +68,8 @@ def config_for_check(
     if disk is not None and disk.is_read_only():
         say(f"the disk tier in {disk.root} is read-only, so the check leaves it out")
         disk = None
+    if disk is not None:
+        _require_trust(disk.root)
     disk_dir = None if disk is None else str(disk.root / prefix)
     extra = {
         **(own.get(EXTRA_CONFIG) or {}),
@@ -82,6 +85,16 @@ def config_for_check(
         elif settings.has_auto_size:  # the check saves a few prompts, perhaps beside a store that serves
             extra["global_segment_size"] = modest_size(Settings().segment_bytes)
     return {**own, "kv_role": "kv_both", EXTRA_CONFIG: extra}
+
+
+def _require_trust(root: Path) -> None:
+    """The engine would serve without such a directory, and the check would wait for its files in vain."""
+    try:
+        trust.check(root)
+    except trust.UntrustedError as error:
+        raise ConfigError("disk_dir", str(root), str(error)) from None
+    except OSError:  # the engine reports every other fault of the place
+        return
 
 
 @contextlib.contextmanager

@@ -12,8 +12,10 @@ from unittest import mock
 import pytest
 
 from kvledger.cli import disk_check
-from kvledger.errors import StoreError
+from kvledger.cli.verify.store import config_for_check
+from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake import ssd_folder
+from kvledger.plugin import NAME
 from kvledger.runtime.trust import UntrustedError
 from kvledger.tiers.disk import closing
 from kvledger.tiers.disk import tier as module
@@ -368,6 +370,20 @@ def volume(base, mode, owner=ROOT, group=None):
 def test_pods_of_two_users_share_a_volume_through_fs_group(base, mode):
     with volume(base, mode, ROOT, TEAM) as root:
         share(root, TEAM)
+
+
+@each_operator
+def test_an_open_volume_whose_group_is_no_fs_group_has_no_fellows(base, operator):
+    with volume(base, 0o2777, ROOT, ROOT if operator == ROOT else TEAM) as root:
+        with acting_as(STRANGER):
+            (root / TOP).mkdir(0o755)
+        assert refusal(root, operator).startswith(f"{root / TOP} belongs to")
+
+
+def test_verify_names_an_untrusted_directory_before_it_starts_an_engine(base):
+    root = made(base / "kv", 0o777, STRANGER)
+    with pytest.raises(ConfigError, match=f"{root} belongs to user {STRANGER}"):
+        config_for_check({"kv_connector": NAME}, {"KVLEDGER_DISK_DIR": str(root)}, base, private=False)
 
 
 def test_pods_of_two_users_keep_the_files_of_0_9_in_such_a_volume(base):
