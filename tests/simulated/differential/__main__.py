@@ -48,7 +48,9 @@ def earlier_outcomes(seed, folder):
     """A child process plays with the kvledger in `folder`."""
     file = folder / "outcomes.json"
     command = [sys.executable, "-m", __package__, "--seed", str(seed), "--outcomes", file]
-    subprocess.run(command, env=commits.variables(folder), check=True, timeout=SEED_LIMIT_S)
+    variables = commits.variables(folder)
+    variables.pop("KVLEDGER_STORE_SECRET", None)  # the child has a store of its own, and 0.9.0 refuses this setting
+    subprocess.run(command, env=variables, check=True, timeout=SEED_LIMIT_S)
     return [Outcome.parse(one) for one in json.loads(file.read_bytes())]
 
 
