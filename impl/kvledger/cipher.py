@@ -12,8 +12,10 @@ memory. Each piece goes through a buffer of this thread.
 """
 
 import ctypes
+import functools
 import os
 import struct
+import sys
 import threading
 from collections.abc import Iterable, Sequence
 from itertools import groupby
@@ -37,10 +39,8 @@ QUICK_COPY_BYTES = 128 << 10
 
 _ONE_PIECE = f"kvl{ENCRYPTED}@"
 _PLACE = struct.Struct("<II")
-_WRITABLE = 0x200
-_view = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
-    ("PyMemoryView_FromMemory", ctypes.pythonapi)
-)
+_MEMORY = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
+"""A slice of this is a buffer at any address. Each other way to get one costs several times as much."""
 
 Range = tuple[int, int, int]
 """The address to which some plain bytes go, their size, and their offset in the object."""
@@ -72,27 +72,53 @@ class Shape(NamedTuple):
     def stored_bytes(self) -> int:
         return self.size + SALT_BYTES + NONCE_BYTES + TAG_BYTES * self.pieces
 
-    def by_piece(self, ranges: Iterable[Range]) -> dict[int, list[Range]]:
-        """The ranges, cut at the pieces' ends. An offset now counts from its piece. Raises ValueError."""
-        found: dict[int, list[Range]] = {}
-        for address, size, offset in ranges:
-            if not 0 <= offset < offset + size <= self.size:
-                raise ValueError(f"{size} bytes from offset {offset} on are not within an object of {self.size} bytes")
-            for begin in range(offset - offset % self.piece_bytes, offset + size, self.piece_bytes):
-                first, end = max(begin, offset), min(begin + self.piece_bytes, offset + size)
-                part = address + first - offset, end - first, first - begin
-                found.setdefault(begin // self.piece_bytes, []).append(part)
-        return found
-
-    def needed_for(self, ranges: Iterable[Range]) -> list[range]:
+    def needed_for(self, ranges: Sequence[Range]) -> list[range]:
         """The stored bytes that `Cipher.decrypt` reads for these ranges, in the fewest stretches."""
-        begins = [index * self.piece_bytes for index in sorted(self.by_piece(ranges))]
-        pieces = [range(begin, min(begin + self.piece_bytes, self.size)) for begin in begins]
+        pieces = [range(piece.begin, piece.begin + piece.size) for piece in _pieces_for(self, *_relative(ranges))]
         stretches: list[range] = []
         for one in (*pieces, range(self.size, self.stored_bytes)):
             is_joined = stretches and stretches[-1].stop == one.start
             stretches.append(range(stretches.pop().start, one.stop) if is_joined else one)
         return stretches
+
+
+class _Piece(NamedTuple):
+    """One piece that a read needs. The addresses are those of the read's ranges."""
+
+    number: int
+    begin: int
+    size: int
+    tag: slice
+    """Where its tag lies in the bytes behind the ciphertext."""
+    target: int | None
+    """The address that gets the whole piece, if one does."""
+    parts: tuple[Range, ...]
+    """What else is wanted of it. An offset counts from the piece's beginning."""
+
+
+@functools.lru_cache(maxsize=256)
+def _pieces_for(shape: Shape, *ranges: Range) -> tuple[_Piece, ...]:
+    """Cached, because each piece sweeps the interpreter out of the processor's cache. Raises ValueError."""
+    wanted: dict[int, list[Range]] = {}
+    for address, size, offset in ranges:
+        if not 0 <= offset < offset + size <= shape.size:
+            raise ValueError(f"{size} bytes from offset {offset} on are not within an object of {shape.size} bytes")
+        for begin in range(offset - offset % shape.piece_bytes, offset + size, shape.piece_bytes):
+            first, end = max(begin, offset), min(begin + shape.piece_bytes, offset + size)
+            wanted.setdefault(begin, []).append((address + first - offset, end - first, first - begin))
+    pieces = []
+    for begin, parts in sorted(wanted.items()):
+        index, size = begin // shape.piece_bytes, min(shape.piece_bytes, shape.size - begin)
+        tag_at = SALT_BYTES + NONCE_BYTES + index * TAG_BYTES
+        target = parts.pop()[0] if parts[-1][1] == size else None
+        tag = slice(tag_at, tag_at + TAG_BYTES)
+        pieces.append(_Piece(index, begin, size, tag, target, tuple(parts)))
+    return tuple(pieces)
+
+
+def _relative(ranges: Sequence[Range]) -> list[Range]:
+    """With addresses that count from the first. They are then the same for all objects of a load."""
+    return [(address - ranges[0][0], size, offset) for address, size, offset in ranges]
 
 
 class _Scratch(threading.local):
@@ -144,14 +170,14 @@ class Cipher:
         """Write the encrypted object to `target`, and return its size."""
         shape, footer = Shape.of(key, size), bytearray(os.urandom(SALT_BYTES + NONCE_BYTES))
         (aes, nonce), pieces = self._start(key, name, bytes(footer)), shape.pieces
-        plain = _view(source, size, _WRITABLE)
+        plain = _MEMORY[source : source + size]
         address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
         for index, begin in enumerate(range(0, size, shape.piece_bytes)):
             piece = plain[begin : begin + shape.piece_bytes]
             aes.encrypt_into(_nonce(nonce, index), piece, _place(index, pieces), scratch[: len(piece) + TAG_BYTES])
             _copy(target + begin, address, len(piece))
             footer += scratch[len(piece) : len(piece) + TAG_BYTES]
-        _view(target + size, len(footer), _WRITABLE)[:] = footer
+        _MEMORY[target + size : target + size + len(footer)] = footer
         return size + len(footer)
 
     def decrypt(self, key: str, name: str, source: int, shape: Shape, ranges: Sequence[Range]) -> bool:
@@ -159,22 +185,20 @@ class Cipher:
 
         A whole object may be decrypted where it lies.
         """
-        footer = bytes(_view(source + shape.size, shape.stored_bytes - shape.size, _WRITABLE))
-        (aes, nonce), pieces = self._start(key, name, footer), shape.pieces
+        footer = bytes(_MEMORY[source + shape.size : source + shape.stored_bytes])
+        (aes, nonce), pieces, base = self._start(key, name, footer), shape.pieces, ranges[0][0]
         address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
-        for index, parts in shape.by_piece(ranges).items():
-            begin, tag_at = index * shape.piece_bytes, SALT_BYTES + NONCE_BYTES + index * TAG_BYTES
-            size = min(shape.piece_bytes, shape.size - begin)
+        for index, begin, size, tag, whole, parts in _pieces_for(shape, *_relative(ranges)):
             _copy(address, source + begin, size)
-            scratch[size : size + TAG_BYTES] = footer[tag_at : tag_at + TAG_BYTES]  # where the library looks for it
-            plain = parts.pop()[0] if parts[-1][1] == size else _plain.of(size)[0]
-            into = _view(plain, size, _WRITABLE)
+            scratch[size : size + TAG_BYTES] = footer[tag]  # where the library looks for it
+            plain = _plain.of(size)[0] if whole is None else base + whole
+            into = _MEMORY[plain : plain + size]
             try:
                 aes.decrypt_into(_nonce(nonce, index), scratch[: size + TAG_BYTES], _place(index, pieces), into)
             except self._invalid_tag:
                 return False
             for target, length, offset in parts:
-                _copy(target, plain + offset, length)
+                _copy(base + target, plain + offset, length)
         return True
 
     def decrypt_whole(self, key: str, name: str, source: int, stored_bytes: int, target: int) -> int:
@@ -203,6 +227,6 @@ def _place(index: int, pieces: int) -> bytes | None:
 
 def _copy(target: int, source: int, size: int) -> None:
     if size <= QUICK_COPY_BYTES:
-        _view(target, size, _WRITABLE)[:] = _view(source, size, _WRITABLE)
+        _MEMORY[target : target + size] = _MEMORY[source : source + size]
     else:
         ctypes.memmove(target, source, size)

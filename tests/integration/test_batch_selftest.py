@@ -84,7 +84,8 @@ def test_every_rank_of_an_engine_notices_a_get_that_moves_nothing(engines, monke
     monkeypatch.setattr(MooncakeClient, "get", idle)
     with pytest.raises(StoreError) as caught:
         engines(ranks=2, transfer_mode=mode, integrity="off")
-    assert caught.value.operation == "self-test (compare)"
+    step = "get" if mode == "staged" else "compare"  # the cipher refuses the bytes before anybody compares them
+    assert caught.value.operation == f"self-test ({step})"
 
 
 @pytest.mark.parametrize("mode", ["direct"])

@@ -111,7 +111,8 @@ class EncryptedClient(StoreClient):
         self.inner = inner
         self.cipher = cipher
         self.new_transit = partial(Transit, cipher, quarantine_s=quarantine_s, clock=clock)
-        self._transit = self.new_transit(partial(registered, inner))
+        # A get that moves nothing must not find the object of an earlier put in its buffer, or the self-test would pass.
+        self._puts, self._gets = (self.new_transit(partial(registered, inner)) for _ in range(2))
 
     # -- transfers -----------------------------------------------------------
 
@@ -126,7 +127,7 @@ class EncryptedClient(StoreClient):
         def send(names: list[str], places: list[int], stored: list[int]) -> list[int]:
             return put(names, [[place] for place in places], [[size] for size in stored], keep=keep)
 
-        return self._transit.put(keys, [pointer for (pointer,) in ptrs], [size for (size,) in sizes], send)
+        return self._puts.put(keys, [pointer for (pointer,) in ptrs], [size for (size,) in sizes], send)
 
     def get(self, keys: list[str], ptrs: list[list[int]], sizes: list[list[int]]) -> list[int]:
         names = self.cipher.names(keys)
@@ -144,7 +145,7 @@ class EncryptedClient(StoreClient):
             )
             return list(map(decrypt, keys[some], names[some], places, codes, ptrs[some], largest[some]))
 
-        return self._transit.in_calls(largest, move)
+        return self._gets.in_calls(largest, move)
 
     def get_parts(self, keys: list[str], ptrs: list[int], sizes: list[int], offsets: list[int]) -> list[int]:
         wholes = [location.size for location in self.locate(keys)]
@@ -176,7 +177,7 @@ class EncryptedClient(StoreClient):
                 for key, name, place, shape in objects
             ]
 
-        codes = dict(zip(keys, self._transit.in_calls(shapes, move), strict=True))
+        codes = dict(zip(keys, self._gets.in_calls(shapes, move), strict=True))
         return [
             codes[part.key] or part.size if part.offset + part.size <= part.whole else int(Code.INVALID_PARAMS)
             for part in parts
@@ -188,7 +189,7 @@ class EncryptedClient(StoreClient):
     def unregister(self, ptr: int) -> None:
         """The caller has ended its transfers for now, so the buffers can go."""
         del ptr
-        for buffer in self._transit.buffers.drop_free():
+        for buffer in (*self._puts.buffers.drop_free(), *self._gets.buffers.drop_free()):
             self.inner.unregister(buffer.address)
 
     # -- calls that move no bytes --------------------------------------------

@@ -76,6 +76,7 @@ class EncryptedRun(Run):
 
     def _patches(self):
         """The small sizes give an object several pieces, divide some calls, and let the shared file run full."""
+        cipher._pieces_for.cache_clear()  # or a seed's lines would depend on earlier runs
         yield from super()._patches()
         yield mock.patch.object(cipher, "PIECE_BYTES", PIECE_BYTES)
         yield mock.patch.multiple(
