@@ -29,5 +29,6 @@ def run(driver: Driver) -> dict[str, Any]:
             ranks = plan.warm_tensor_parallel or plan.tensor_parallel
             warm = dataclasses.replace(driver, plan=dataclasses.replace(plan, tensor_parallel=ranks))
             runs["warm"] = warm.engine("warm", store_address=address)
-        findings = driver.audit(address, list_keys(store.metrics_port), driver.complete(runs))
+        dump = driver.complete(runs)
+        findings = dataclasses.replace(driver, plan=plan).audit(address, list_keys(store.metrics_port), dump)
     return report.summarize(plan, runs, findings)

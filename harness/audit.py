@@ -1,7 +1,7 @@
 """Finds wrong KV in a store: it compares every object with the KV that an engine without a connector computed for its key.
 
-``python -m harness.audit ORDER.json RESULT.json``. It uses Mooncake's own client and nothing of kvledger, so that a fault in
-kvledger's client cannot hide itself.
+``python -m harness.audit ORDER.json RESULT.json``. It uses Mooncake's own client and of kvledger only the cipher, so that a
+fault in kvledger's client cannot hide itself.
 
 A key ends in ``@<namespace>@r<rank shard>[of<shards>]@g<group>@<block hash>``. The block hash names the tokens, and the
 shard names the heads. With ``of``, the object may come from an engine with another number of ranks. Its bytes are then
@@ -25,6 +25,10 @@ import zstandard
 
 from harness.plan import TOLERANCE
 from harness.progress import Progress, child_main
+from kvledger.cipher import Cipher
+from kvledger.keys import KeySpace
+from kvledger.secret import Secret
+from kvledger.settings.secret_file import read_materials
 
 KEY = re.compile(r"@r(?P<rank>\d+)(?:of(?P<of>\d+))?@g(?P<group>\d+)@(?P<hash>[0-9a-f]+)$")
 FIRST_NOTE = 1000
@@ -200,6 +204,29 @@ def audit(
     return findings
 
 
+class Revealed:
+    """The objects of format 5 under their plain keys. A name that no key of this run leads to stays as it is."""
+
+    def __init__(self, secret_file: str, expected: Expected, get: Callable[[str], bytes]) -> None:
+        secrets = tuple(map(Secret, read_materials(secret_file)))
+        self._cipher = Cipher(KeySpace(namespace="none", store_secrets=secrets))
+        self._hashes = {block_hash for slots in expected.slots for block_hash in slots}
+        self._get = get
+
+    def keys(self, names: list[str]) -> list[str]:
+        key_of: dict[str, str] = {}
+        for start in {name.partition("@")[2].rpartition("@")[0] for name in names}:
+            keys = [f"kvl{number}@{start}@{one}" for number in (0, 2, 3) for one in self._hashes]
+            key_of.update(zip(self._cipher.names(keys), keys, strict=True))
+        return [key_of.get(name, name) for name in names]
+
+    def get(self, key: str) -> bytes:
+        """Empty unless the object is authentic. So an object that an engine with a secret has saved plain is blamed."""
+        (name,) = self._cipher.names([key])
+        row = np.frombuffer(self._get(name), np.uint8).copy()
+        return row[: self._cipher.decrypt_whole(key, name, row.ctypes.data, len(row), row.ctypes.data)].tobytes()
+
+
 def store_client(address: str, buffer_bytes: int = 256 << 20) -> Any:
     """Mooncake's own client."""
     from mooncake.store import MooncakeDistributedStore
@@ -221,7 +248,11 @@ def run(order: dict[str, Any], progress: Progress) -> dict[str, Any]:
             progress.send("audited", count=count, total=len(keys))
 
     expected = Expected(Path(order["dump"]["folder"]), order["dump"], direct=order["direct"])
-    findings = audit(keys, store.get, expected, order["tolerance"], seen)
+    get = store.get
+    if order["secret_file"] is not None:
+        revealed = Revealed(order["secret_file"], expected, store.get)
+        keys, get = revealed.keys(keys), revealed.get
+    findings = audit(keys, get, expected, order["tolerance"], seen)
     store.close()
     return findings.as_dict()
 

@@ -127,6 +127,7 @@ class Driver:
             "store_address": address,
             "dump": dump,
             "tolerance": self.plan.tolerance,
+            "secret_file": self.plan.secret_file(),
             "direct": self.plan.transfer_mode == "direct",
         }
         return self.child("audit", "harness.audit", order, hear)

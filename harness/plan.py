@@ -72,6 +72,15 @@ class Plan:
         """The reference engine's pool."""
         return int(self.pool_blocks * ROOM)
 
+    def secret_file(self) -> str | None:
+        """The file with the secret of the run's objects. None if they are plain."""
+        secret = self.kv_transfer_config("")["kv_connector_extra_config"].get("store_secret")
+        if secret is not None:
+            return None if secret == "off" else str(secret)
+        from kvledger.local_store.own_secret import FILE_NAME
+
+        return None if self.transfer_mode == "direct" else f"{self.local_store}/{FILE_NAME}"
+
     def kv_transfer_config(self, store_address: str) -> dict[str, Any]:
         """What a user writes after ``--kv-transfer-config``, with the run's own store."""
         from harness.store_secret import store_secret  # --help works before kvledger is installed

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import secrets
 import signal
 import subprocess
 import time
@@ -45,12 +46,16 @@ def run(buildah: Buildah, image: str) -> None:
     port, http = free_ports(2)
     flags = ["--rpc_address=127.0.0.1", f"--rpc_port={port}", "--metrics_host=127.0.0.1", f"--metrics_port={http}"]
     master = [*buildah.command(image, USER), "mooncake_master", *flags]
-    joined = (f"--env=MOONCAKE_MASTER=127.0.0.1:{port}", "--env=MOONCAKE_LOCAL_HOSTNAME=127.0.0.1")
+    joined: tuple[str, ...] = (f"--env=MOONCAKE_MASTER=127.0.0.1:{port}", "--env=MOONCAKE_LOCAL_HOSTNAME=127.0.0.1")
     with (
         _running(master, buildah.folder / "master.log", lambda: _answers(f"http://127.0.0.1:{http}/metrics")),
         _store(buildah, image, "owner", *joined),
     ):
         print("ok    the master and a memory owner run without root and without a GPU driver", flush=True)
+        secret = buildah.folder / "secret"
+        secret.write_text(secrets.token_hex(32), encoding="ascii")
+        secret.chmod(0o644)  # the two engines have different users
+        joined += (f"--volume={secret}:/run/secrets/kvledger:ro", "--env=KVLEDGER_STORE_SECRET=/run/secrets/kvledger")
         first, hits = _serve_and_ask(buildah, image, "first", USER, *joined)
         _check(hits == 0, f"the first engine (not root) has {hits} hit tokens")
         second, hits = _serve_and_ask(buildah, image, "second", *joined)

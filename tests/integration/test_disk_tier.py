@@ -64,7 +64,7 @@ def hanging(monkeypatch, method):
 def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder, folder, facts):
     first = with_folder(**facts)
     serve(first, PROMPT)
-    saved = set(first.stored_keys())
+    saved = set(first.plain_keys())
     assert keys_in(folder) == saved
     assert len(saved) >= BLOCKS
     first.forget_objects()
@@ -72,7 +72,7 @@ def test_a_prompt_comes_from_its_files_and_then_lies_in_memory_again(with_folder
     second = with_folder(**facts)
     assert serve(second, PROMPT) == HIT
     second.assert_outputs()
-    assert set(second.stored_keys()) == saved
+    assert set(second.plain_keys()) == saved
     assert "compression" in facts or second.poisoned() == []
 
 
@@ -93,7 +93,7 @@ def test_two_pods_with_separate_stores_hit_each_others_prompts(with_folder, fold
 def test_a_hit_may_begin_in_memory_and_go_on_in_the_folder(with_folder):
     first = with_folder()
     serve(first, PROMPT, "a")
-    later = [key for key in first.stored_keys() if key.endswith(first.requests["a"].block_hashes[2].hex())]
+    later = [key for key in first.stored_keys() if first.hash_in(key) == first.requests["a"].block_hashes[2]]
     assert first.clients["rank0"].remove_by_prefix(later[0], force=True) == 1
     second = with_folder()
     assert serve(second, PROMPT) == HIT
@@ -149,12 +149,12 @@ class TestUse:
             h.hex() for h in engine.requests["a"].block_hashes[:BLOCKS]
         ]
 
-    @pytest.mark.parametrize("writer", [{}, {"transfer_mode": "direct"}], ids=str)
+    @pytest.mark.parametrize("writer", [{}, {"transfer_mode": "direct", "store_secret": "off"}], ids=str)
     def test_a_hit_in_memory_writes_the_missing_files(self, engines, with_folder, folder, writer):
         engines(**writer).serve("a", PROMPT)
         second = with_folder(**writer)
         assert serve(second, PROMPT) == HIT
-        assert keys_in(folder) == set(second.stored_keys())
+        assert keys_in(folder) == set(second.plain_keys())
         second.forget_objects()
         third = with_folder(**writer)
         assert serve(third, PROMPT) == HIT

@@ -36,8 +36,10 @@ class TestOnArrival:
         """While the request waits another one computes its beginning, which the store lacks; the rest is there."""
         cold = engines()
         cold.serve("a", PROMPT + TAIL)
-        first = cold.requests["a"].block_hashes[0].hex()
-        assert cold.clients["rank0"].remove_by_prefix(next(k for k in cold.stored_keys() if k.endswith(first))) == 1
+        first = cold.requests["a"].block_hashes[0]
+        assert (
+            cold.clients["rank0"].remove_by_prefix(next(k for k in cold.stored_keys() if cold.hash_in(k) == first)) == 1
+        )
         engine = engines(max_num_seqs=1)
         engine.add("running", PROMPT)
         assert engine.serve("waiting", PROMPT + TAIL) == HIT

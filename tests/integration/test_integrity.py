@@ -86,19 +86,19 @@ def test_an_engine_of_any_size_computes_the_prefix_again(engines, readers, mode,
     first, second = (engines(ranks=ranks, heads=4, transfer_mode=mode) for ranks in (2, readers))
     third_block = first.add("a", PROMPT).block_hashes[2]
     first.run_to_idle()
-    rank0, rank1 = sorted(key for key in first.stored_keys() if parse_key(key).block_hash == third_block)
+    rank0, rank1 = sorted(key for key in first.stored_keys() if first.hash_in(key) == third_block)
     damage(first.clients["rank0"], rank1, how, rank0)
 
     second.add("b", PROMPT)
 
     second.assert_right()
     assert any("get wrong checksum" in rank.connector.rank_side.snapshot().faults for rank in second.ranks)
-    assert sum(parse_key(key).block_hash == third_block for key in second.stored_keys()) == readers + (readers == 4)
+    assert sum(second.hash_in(key) == third_block for key in second.stored_keys()) == readers + (readers == 4)
 
 
 def test_without_checksums_the_answer_is_wrong(engines):
     """The negative control."""
-    first, second = engines(integrity="off"), engines(integrity="off")
+    first, second = (engines(integrity="off", store_secret="off") for _ in range(2))
     hashes = first.add("a", PROMPT).block_hashes
     first.run_to_idle()
     keys = {parse_key(key).block_hash: key for key in list_keys(first.store.metrics_port) if first.cache_prefix in key}

@@ -123,7 +123,7 @@ def test_conversations_go_on_through_an_outage_and_a_third_engine_starts(cluster
 
     def fills_memory():
         assert serve(engines[0], [only_files]) == [TURN_TOKENS]
-        return any(key.endswith(last_block) for key in engines[0].stored_keys())
+        return any(key.endswith(last_block) for key in engines[0].plain_keys())
 
     wait_until(fills_memory, RECOVERED_S, 0.2)
     for engine in engines:

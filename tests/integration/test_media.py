@@ -96,7 +96,7 @@ def test_another_picture_of_the_same_name_is_no_hit(front, engines):
 def test_a_picture_without_a_name_is_stored_under_the_hashes_of_vllm(front, engines):
     first, second = engines(), engines()
     serve(first, sent(front, prompt("red")))
-    assert {parse_key(key).block_hash for key in first.stored_keys()} == set(first.requests["0"].block_hashes)
+    assert {parse_key(key).block_hash for key in first.plain_keys()} == set(first.requests["0"].block_hashes)
     assert serve(second, sent(front, prompt("blue"))) == 0
     assert serve(second, sent(front, *front.renderer.render_cmpl([prompt("red", names=[None])]))) == 16
 

@@ -90,7 +90,7 @@ def test_an_engine_has_one_series_of_info_and_it_changes_with_the_keys(seen):
     for number in range(3):
         engine.serve(str(number), PROMPT)
         [info] = [s for family in REGISTRY.collect() for s in family.samples if s.name == PREFIX + "info"]
-        assert sum(key.startswith(f"{info.labels['key_prefix']}@") for key in engine.stored_keys()) == 5
+        assert sum(key.startswith(f"{info.labels['key_prefix']}@") for key in engine.plain_keys()) == 5
         assert (info.value, info.labels["namespace"]) == (1, engine.connector.snapshot()["namespace"])
         assert front.value("alone") == (number > 0)
         assert engine.scheduler.reset_prefix_cache(reset_connector=True)

@@ -71,9 +71,9 @@ def serve(engine, seed):
 
 def new_files(engine, folder, seed):
     """Serve a new prompt, and return the keys of its files."""
-    before = set(engine.stored_keys())
+    before = set(engine.plain_keys())
     assert serve(engine, seed) == 0
-    keys = set(engine.stored_keys()) - before
+    keys = set(engine.plain_keys()) - before
     assert sum(map(folder.has, keys)) == BLOCKS
     return keys
 
@@ -119,7 +119,7 @@ def test_two_hosts_that_write_together_keep_one_limit(engine_on, folders):
         engine.await_files()
     kept = keys_in(folders[HERE])
     assert pages // 2 <= len(kept) <= pages
-    assert all(kept & set(engine.stored_keys()) for engine in engines)
+    assert all(kept & set(engine.plain_keys()) for engine in engines)
     assert keys_in(folders[THERE]) == kept
     used, shown = folders[THERE].usage()
     assert (used <= size, shown, folders[HERE].usage()) == (True, size, (used, size))

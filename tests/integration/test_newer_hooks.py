@@ -157,7 +157,7 @@ def test_a_drafts_cached_block_is_trusted_only_where_vllm_cannot_turn_its_lookah
 def test_the_lookahead_hashes_of_vllm_are_the_names(drafting):
     cold = drafting()
     cold.serve("a", PROMPT)
-    assert {parse_key(key).block_hash for key in cold.stored_keys()} == set(cold.requests["a"].block_hashes)
+    assert {parse_key(key).block_hash for key in cold.plain_keys()} == set(cold.requests["a"].block_hashes)
     cold.assert_right()
     assert drafting().serve("same next token", PROMPT[:17]) == 16
     assert drafting().serve("another next token", [*PROMPT[:16], 7]) == 12

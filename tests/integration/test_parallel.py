@@ -52,8 +52,8 @@ def test_engines_that_divide_their_work_in_another_way_share_only_equal_bytes(en
 def test_a_block_that_one_rank_has_lost_is_no_hit(engines, stages):
     cold = engines(ranks=2, stages=stages, depth=stages)
     cold.serve("a", PROMPTS[0])
-    third = cold.requests["a"].block_hashes[2].hex()
-    (key,) = (k for k in cold.stored_keys() if k.endswith(third) and "@r1" in k)
+    third = cold.requests["a"].block_hashes[2]
+    (key,) = (k for k in cold.stored_keys() if cold.hash_in(k) == third and "@r1" in k)
     assert cold.clients["rank0"].remove([key]) == [0]
     warm = engines(ranks=2, stages=stages, depth=stages)
     assert warm.serve("a", PROMPTS[0]) == 8

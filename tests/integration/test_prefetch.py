@@ -71,7 +71,7 @@ class Site:
         self.engine.assert_outputs()
         self.engine.assert_idle()
         assert set(self.reads.values()) == {1}
-        assert self.reads.keys() <= set(self.engine.stored_keys())
+        assert self.reads.keys() <= set(self.engine.plain_keys())
         assert faults_of(self.engine) == {}
 
 
@@ -144,7 +144,9 @@ def test_a_waiting_hit_is_prefetched_in_a_later_epoch(site):
     here.engine.serve("stored", here.prompt(1))
     here.engine.await_files()
     side = here.engine.connector.scheduler_side
-    assert here.engine.clients["rank0"]._inner.remove_by_prefix(side.keys.prefix(side._ledger.epoch), force=True)
+    assert here.engine.clients["rank0"]._inner.remove_by_prefix(
+        here.engine.stored_prefix(side._ledger.epoch), force=True
+    )
     assert here.engine.scheduler.reset_prefix_cache()
     here.occupy()
     here.add(1)

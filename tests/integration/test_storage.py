@@ -11,7 +11,13 @@ from tests.support.commands import kvledger
 from tests.support.live import PROMPT, FaultyConnector, connect_faulty_store, live_engine
 from tests.support.storage import storage_of
 
-LOCAL = {"master_server_address": None, "mode": "embedded", "global_segment_size": "16MiB", "embedded_linger_s": 0}
+LOCAL = {
+    "store_secret": "auto",
+    "master_server_address": None,
+    "mode": "embedded",
+    "global_segment_size": "16MiB",
+    "embedded_linger_s": 0,
+}
 joined = []
 
 

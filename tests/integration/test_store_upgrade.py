@@ -9,6 +9,7 @@ import pytest
 
 from harness.cluster import Cluster, running_cluster, running_master
 from harness.faults import Fault, Gate
+from harness.store_secret import store_secret
 from kvledger.cli import doctor, stored
 from kvledger.mooncake.host.installed import import_store
 from kvledger.mooncake.master_http import list_keys
@@ -87,7 +88,7 @@ def clear(writer, old, new, *options):
     ("before", "changes"),
     [
         pytest.param({"ranks": 2}, {}, id="staged"),
-        pytest.param({"ranks": 2, "transfer_mode": "direct"}, {}, id="direct"),
+        pytest.param({"ranks": 2, "transfer_mode": "direct", "store_secret": "off"}, {}, id="direct"),
         pytest.param({"ranks": 2, "heads": 4}, {"ranks": 1}, id="other size", marks=pytest.mark.deep),
         pytest.param({"windows": (None, 6)}, {}, id="window", marks=pytest.mark.deep),
         pytest.param({"format": 1}, {}, id="format 1", marks=pytest.mark.deep),
@@ -109,7 +110,7 @@ def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, change
 
 @pytest.mark.parametrize(("mode", "unit", "hit"), [("staged", 0, 16), ("direct", 1, 18)])
 def test_a_recurrent_state_reaches_the_new_store(start, old, mode, unit, hit):
-    facts = HYBRID | {"transfer_mode": mode, "unit": unit}
+    facts = HYBRID | {"transfer_mode": mode, "unit": unit, "store_secret": store_secret({"transfer_mode": mode})}
     writer = start(old, enable_lookup=False, **facts)
     writer.serve("a", PROMPT[:19])
     assert loaded(start(old=old, **facts), PROMPT[:19] + OTHERS[0]) == hit
@@ -154,7 +155,7 @@ def test_a_prompt_may_change_between_memory_old_store_and_folder(start, old, tmp
     earlier.clients["rank0"].remove(lacks["old"])
     later.clients["rank0"].remove(lacks["memory"])
     for key in lacks["folder"]:
-        DiskTier(tmp_path).remove(key)
+        DiskTier(tmp_path).remove(later.key_of(key))
 
     engine = start(old=old, ranks=2, disk_dir=str(tmp_path))
     assert loaded(engine, prompt) == len(prompt) - 1
@@ -251,6 +252,7 @@ def test_hits_move_between_stores_whose_memory_is_in_the_ranks(prefix, bare_mast
 ON_THE_NEWEST = """
 import pathlib, sys
 from harness.cluster import running_cluster
+from harness.store_secret import store_secret
 from tests.support.live import PROMPT, live_engine
 
 old, prefix, folder = sys.argv[1:]
@@ -258,6 +260,7 @@ with running_cluster(pathlib.Path(folder), 32 << 20) as new:
     for mode in ("staged", "direct"):
         for masters in (f"{old} to {new.master_address}", new.master_address):
             settings = {"master_server_address": masters, "transfer_mode": mode, "lookup_timeout_s": 20.0}
+            settings["store_secret"] = store_secret({"transfer_mode": mode})
             with live_engine(new, cache_prefix=prefix + mode, ranks=2, **settings) as engine:
                 tokens = engine.serve("a", PROMPT)
                 engine.assert_right()

@@ -51,7 +51,7 @@ def save_below(engine):
     """Returns the keys of a prompt that only the tiers have now."""
     assert serve(engine, SAVED) == 0
     engine.await_files()
-    keys = set(engine.stored_keys())
+    keys = set(engine.plain_keys())
     engine.forget_objects()
     return keys
 
@@ -96,8 +96,8 @@ def test_a_hit_returns_to_the_memory(engines, database, tmp_path, has_secret, is
     assert serve(second) == HIT
     second.await_files()
     second.assert_right()
-    assert keys < set(second.stored_keys())
-    assert blocks_in(database) == (set(second.stored_keys()) if is_writable else keys)
+    assert keys < set(second.plain_keys())
+    assert blocks_in(database) == (set(second.plain_keys()) if is_writable else keys)
 
 
 def test_damaged_objects_are_computed_and_replaced(engines, database):
@@ -121,7 +121,7 @@ def test_two_tiers_take_each_save_and_complete_each_other(engines, database, fol
     assert serve(second) == HIT
     second.await_files()
     second.assert_right()
-    assert keys < set(second.stored_keys())
+    assert keys < set(second.plain_keys())
     assert faults_of(second) == set()
 
 

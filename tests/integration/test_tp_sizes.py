@@ -140,7 +140,8 @@ RDMA, DIRECT = {"protocol": "rdma"}, {"transfer_mode": "direct"}
 @pytest.mark.parametrize(("writer", "reader"), [(DIRECT, RDMA), (RDMA, DIRECT), (RDMA, RDMA)], ids=str)
 @pytest.mark.parametrize(("writers", "readers"), [(1, 1), (1, 2), (4, 2)])
 def test_the_staged_default_of_rdma_shares_with_direct_engines(engines, writer, reader, writers, readers):
-    first, second = engines(ranks=writers, heads=4, **writer), engines(ranks=readers, heads=4, **reader)
+    facts = {"heads": 4} | ({"store_secret": "off"} if DIRECT in (writer, reader) else {})
+    first, second = engines(ranks=writers, **facts | writer), engines(ranks=readers, **facts | reader)
     first.serve("a", PROMPT)
     assert second.serve("b", [*PROMPT, 1]) == len(PROMPT)
     assert second.connector.snapshot()["load_jobs"]["done"] == 1

@@ -121,7 +121,7 @@ def test_a_conversation_that_the_store_has_lost_is_stored_again_as_a_whole(engin
 def test_the_files_of_a_new_turn_are_not_younger_than_the_beginning_whose_marks_it_skips(engines, folder, counts):
     engine = engines(**SIZE, disk_dir=str(folder.root))
     fifth_turn(engine, counts, SHORT)
-    by_age = sorted(engine.stored_keys(), key=lambda key: os.stat(folder.path(key)).st_mtime_ns)
+    by_age = sorted(engine.plain_keys(), key=lambda key: os.stat(folder.path(key)).st_mtime_ns)
     ends = [len(engine.names[engine.hash_in(key)]) for key in by_age]
     assert ends == sorted(ends, reverse=True)
 

@@ -25,7 +25,7 @@ def start(engines):
 
 def stored(engine, request_id):
     """The numbers of the request's blocks that the store has."""
-    names = {parse_key(key).block_hash for key in engine.stored_keys()}
+    names = {parse_key(key).block_hash for key in engine.plain_keys()}
     return [number for number, name in enumerate(engine.requests[request_id].block_hashes) if name in names]
 
 

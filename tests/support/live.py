@@ -126,7 +126,7 @@ class LiveEngine(Engine):
 
     def forget_objects(self) -> None:
         """Remove this engine's objects from the store's memory. Their files stay."""
-        assert self.clients["rank0"]._inner.remove_by_prefix(self._stored(self.key_space.prefix()), force=True)
+        assert self.clients["rank0"]._inner.remove_by_prefix(self.stored_prefix(), force=True)
         assert self.stored_keys() == []
 
     @property
@@ -154,6 +154,10 @@ class LiveEngine(Engine):
     @functools.cached_property
     def _keys_by_name(self) -> dict[tuple[int, str, int], dict[str, str]]:
         return {}
+
+    def stored_prefix(self, epoch: str = "") -> str:
+        """How the names of this engine's objects begin in the store's memory."""
+        return self._stored(self.key_space.prefix(epoch))
 
     def _stored(self, prefix: str) -> str:
         return f"kvl{HIDDEN}@{prefix.partition('@')[2]}" if self.key_space.store_secrets else prefix
@@ -189,6 +193,10 @@ class LiveEngine(Engine):
         space = KeySpace(namespace=namespace, cache_prefix=self.cache_prefix, format=self.format, secrets=self.secrets)
         start = self._stored(space.prefix()).removesuffix("@")
         return [k for k in list_keys(self.store.metrics_port) if k.startswith(start) and not NOTE.search(k)]
+
+    def plain_keys(self) -> list[str]:
+        """`stored_keys` as tiers know them, and with vLLM's hashes."""
+        return [self.key_of(name) for name in self.stored_keys()]
 
     def hash_in(self, key: str) -> bytes:
         """vLLM's hash of the block of a key. With a secret it is empty if no request of this engine has had that block."""

@@ -7,7 +7,7 @@ from functools import partial
 from unittest import mock
 
 from harness.faults import Fault, FaultyStore, Gate
-from kvledger.assembly import Parts
+from harness.faulty_connector import WrappedParts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.native import MooncakeClient
@@ -23,7 +23,7 @@ def connect(settings, **arguments):
 
 
 class PlantedConnector(MooncakeLedgerConnector):
-    parts = Parts(connect_store=connect)
+    parts = WrappedParts(connect_store=connect)
     is_planted = False
 
     def __init__(self, vllm_config, *arguments, **more):

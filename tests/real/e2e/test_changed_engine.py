@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.model import default_model
+from harness.store_secret import store_secret
 from kvledger.local_store.attachment import running_local_store
 from tests.support.processes import wait_until
 
@@ -54,7 +55,7 @@ def run(tmp_path):
 def engine(folder, master, **arguments):
     from vllm import LLM
 
-    extra = {"master_server_address": master, "mode": "standalone-store"}
+    extra = {"master_server_address": master, "mode": "standalone-store", "store_secret": store_secret()}
     config = {"kv_connector": "MooncakeLedgerConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
     small = {"max_model_len": 160, "max_num_batched_tokens": 160, "max_num_seqs": 2, "kv_cache_memory_bytes": 16 << 20}
     usual = {"dtype": "bfloat16", "block_size": 32, "enforce_eager": True, "skip_tokenizer_init": True}

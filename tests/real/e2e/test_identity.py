@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.store_secret import store_secret
 from kvledger.local_store.attachment import running_local_store
 from tests.real.e2e.test_changed_engine import ENVIRONMENT, SIZES
 from tests.support.processes import wait_until
@@ -58,7 +59,12 @@ def serve(tmp_path):
     """Starts an engine in which a function of this file runs first. Returns the last request's `hit` and `answer`."""
 
     def serve(model, story=None, *, connector=True, settings=None, variables=None, **arguments):
-        extra = {"master_server_address": store.master_address, "mode": "standalone-store", **(settings or {})}
+        extra = {
+            "master_server_address": store.master_address,
+            "mode": "standalone-store",
+            "store_secret": store_secret(),
+            **(settings or {}),
+        }
         transfer = {"kv_connector": "MooncakeLedgerConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
         arguments |= {"model": str(model), "kv_transfer_config": transfer if connector else None}
         request = json.dumps([(story or unchanged).__name__, str(tmp_path), arguments])

@@ -8,6 +8,7 @@ import pytest
 
 from harness.children import end_session, start_session
 from harness.plan import ONE_THREAD_PER_RANK, Plan
+from harness.store_secret import store_secret
 from kvledger.local_store.attachment import running_local_store
 from kvledger.observe import metrics
 from tests.support.demos import BOUND_S
@@ -42,6 +43,7 @@ def on_store(store):
     return ON_THIS_HOST | {
         "KVLEDGER_MASTER_SERVER_ADDRESS": store.master_address,
         "KVLEDGER_MODE": "standalone-store",
+        "KVLEDGER_STORE_SECRET": store_secret(),
         # A tiny model computes faster than it loads.
         "KVLEDGER_DECLINE_SLOW_LOADS": "false",
     }

@@ -8,6 +8,7 @@ import pytest
 
 from harness.plan import ONE_THREAD_PER_RANK
 from harness.serving import ANSWER_TIMEOUT_S, NAME
+from harness.store_secret import store_secret
 from kvledger.local_store.attachment import running_local_store
 from kvledger_conformance.engine.compat import RELEASE
 from tests.support.tiny_servers import TinyModel
@@ -26,6 +27,7 @@ def served(tmp_path_factory):
         variables = ONE_THREAD_PER_RANK | {
             "KVLEDGER_MASTER_SERVER_ADDRESS": store.master_address,
             "KVLEDGER_MODE": "standalone-store",
+            "KVLEDGER_STORE_SECRET": store_secret(),
             # A tiny model computes faster than it loads.
             "KVLEDGER_DECLINE_SLOW_LOADS": "false",
             "VLLM_HOST_IP": "127.0.0.1",

@@ -9,6 +9,7 @@ import pytest
 
 from harness.cluster import running_cluster
 from harness.serving import ANSWER_TIMEOUT_S
+from harness.store_secret import store_secret
 from kvledger.local_store.attachment import find_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
@@ -98,6 +99,7 @@ def test_a_hot_prompt_and_two_chats_hit_as_in_vllms_own_cache(tmp_path, environm
         variables |= {
             "KVLEDGER_MASTER_SERVER_ADDRESS": cluster.master_address,
             "KVLEDGER_MODE": "standalone-store",
+            "KVLEDGER_STORE_SECRET": store_secret(),
             "KVLEDGER_START_WITHOUT_STORE": "true",
         }
         with model.serving(tmp_path / "second.log", variables) as served:

@@ -12,6 +12,7 @@ import pytest
 from packaging.version import Version
 
 from harness.serving import Served
+from harness.store_secret import store_secret
 from kvledger.cli.doctor import vllm_version
 from kvledger.mooncake.host.installed import master_binary
 from tests.support.hosts import Host, two_hosts, why_not
@@ -58,6 +59,7 @@ class Cluster:
         return self.environment | {
             "MOONCAKE_MASTER": MASTER,
             "KVLEDGER_MODE": "standalone-store",
+            "KVLEDGER_STORE_SECRET": store_secret(),
             "KVLEDGER_EMBEDDED_DIR": str(self.folder / host.name),  # the hosts share one file system
             "VLLM_HOST_IP": host.ipv4,
             "GLOO_SOCKET_IFNAME": "eth0",

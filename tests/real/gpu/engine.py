@@ -9,7 +9,7 @@ from unittest import mock
 
 import torch
 
-from kvledger.assembly import Parts
+from harness.faulty_connector import WrappedParts
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger_conformance.engine import compat
 from tests.real.gpu import gates
@@ -21,7 +21,7 @@ SLOW_CYCLES = 30_000_000  # about 20 ms on a GPU
 class DeviceConnector(MooncakeLedgerConnector):
     """kvledger with its own fences. It gets the engine's KV cache on the device."""
 
-    parts = Parts(connect_store=live.connect_faulty_store)
+    parts = WrappedParts(connect_store=live.connect_faulty_store)
 
     def register_kv_caches(self, kv_caches):
         self.caches = {name: cache.to("cuda") for name, cache in kv_caches.items()}
