@@ -94,14 +94,17 @@ def test_one_engine_uses_the_memory_of_all_hosts(cluster):
     cluster.store(2, global_segment_size="64MiB")
     engine = cluster.engine(1)
     rank, size = engine.ranks[0].connector.rank_side.threads.save, 64 << 10
-    keys, pointer = [f"key{number}" for number in range(600)], rank.staging.take(1, 5).pointer(0)
+    keys, pointer = (
+        engine.key_space.object_keys(shard=0, names=[n.to_bytes(2) for n in range(600)]),
+        rank.staging.take(1, 5).pointer(0),
+    )
     owners = rank.context.store.calls.placement.owners(b"home", "")
     assert owners[0].startswith("127.0.0.2:")
     assert (
         rank.context.store.calls.put(keys, [pointer] * 600, [[size]] * 600, [Motion()] * 600, keep=False, owners=owners)
         == [0] * 600
     )
-    assert len({place.endpoint for place in engine.clients["rank0"].locate(keys)}) == 2
+    assert len({place.endpoint for place in engine.clients["rank0"].locate(engine.names_of(keys))}) == 2
     homes = (bytes([number]) for number in range(256))
     wait_until(
         lambda: rank.context.store.calls.placement.owners(next(homes), "")[0].startswith("127.0.0.3:"), pause_s=0.2

@@ -35,7 +35,7 @@ def no_master():
 def test_a_connector_with_its_own_parts_saves_and_hits(no_master):
     store = types.SimpleNamespace(master_address=no_master)
     for hit in (0, 16):
-        with live_engine(store, connector=own_parts.Connector, master_http="off") as engine:
+        with live_engine(store, connector=own_parts.Connector, master_http="off", store_secret="auto") as engine:
             assert engine.serve("a", PROMPT) == hit
             engine.assert_outputs()
             assert engine.connector.snapshot()["faults"] == {}

@@ -8,6 +8,7 @@ from typing import Any
 import psutil
 import pytest
 
+from harness.store_secret import store_secret
 from kvledger.local_store import attachment
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.disk.usage import OWN_BYTES, cost
@@ -68,6 +69,10 @@ def test_two_releases_hit_each_others_objects_and_files_in_a_full_folder(store, 
     ]
     run_in_last_release(tmp_path_factory.mktemp("old"), ENGINES_OF_THE_RELEASE, store.master_address, repr(work))
     assert at_start > after_today > ballast()
+    as_an_engine = {"MOONCAKE_MASTER": store.master_address, "KVLEDGER_STORE_SECRET": store_secret()}
+    assert (
+        kvledger("secret", "adopt", "--master-http", f"127.0.0.1:{store.metrics_port}", **as_an_engine).exit_code == 0
+    )
 
     for name in ENGINES:
         with live_engine(store, **facts("earlier", name) | {"disk_dir": None}) as engine:
@@ -133,6 +138,8 @@ def test_a_running_local_store_serves_the_other_release(
     daemons_code = Path(psutil.Process(store.info.pid).environ()["PYTHONPATH"].split(os.pathsep)[0])
     assert daemons_code.is_relative_to(old) == (daemon == "earlier"), "the other release has started the daemon"
 
+    if daemon == "today":  # such a store converts nothing by itself, and `test_conversion.py` checks that
+        assert kvledger("secret", "adopt").exit_code == 0
     for inherits in (False, True):
         around = on_embedded(store.directory, global_segment_size="64MiB", inherit_disk_dir=inherits)
         with live_engine(store, around=around, num_blocks=257, **settings) as engine:
