@@ -6,9 +6,9 @@ imagePullSecrets: []  # names of Secrets, or {name: …}
 enabled: true  # false: the release is empty, for use as a subchart
 
 restricted: false  # fit Pod Security's level `restricted`: run as user 1000, without capabilities, with the default seccomp profile
-networkPolicy:  # docs/guides/security.md#kubernetes says who gets in
+networkPolicy:  # docs/guides/kubernetes.md#network-policies says who gets in
   enabled: auto  # true, false, or auto: protect master and owners if the release has master and engines, without hostNetwork
-  clients: []  # more peers that may read and write KV, as in a NetworkPolicy's `from`
+  clients: []  # more peers that may reach the store, as in a NetworkPolicy's `from`
   admins: []  # peers that may reach the master's port 9003 (metrics and administration), such as your Prometheus
 
 # Any setting of docs/reference/settings.md, for engines and owners. `engines.settings` and `owners.settings` override these settings.

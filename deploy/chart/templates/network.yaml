@@ -1,4 +1,4 @@
-{{- /* Mooncake has no passwords, so the network decides who can read and write KV. See docs/guides/security.md. */}}
+{{- /* Mooncake has no passwords, so the network decides who can reach the store. See docs/guides/kubernetes.md#network-policies. */}}
 {{- $own := .Values.networkPolicy | default dict }}
 {{- /* After `helm upgrade --reuse-values` from a chart without this value, the value is missing. */}}
 {{- $enabled := kindIs "invalid" $own.enabled | ternary "auto" (toString $own.enabled) }}
