@@ -8,10 +8,13 @@ import numpy as np
 import pytest
 
 from demo import report
-from harness.audit import Expected, Findings, audit, relative_error
+from harness.audit import Expected, Findings, Revealed, audit, relative_error
 from harness.driver import Driver
 from harness.plan import Plan
 from harness.prompts import conversations
+from kvledger.secret import Secret
+from tests.support.ciphers import encrypted_bytes, name_of
+from tests.support.secret_files import FIRST, write_secrets
 
 VALUES = np.linspace(-2.0, 2.0, 64, dtype=np.float32)
 HASH = "ab" * 32
@@ -33,6 +36,20 @@ def test_last_bits_may_differ(expected: Expected) -> None:
     findings = look(expected, (VALUES * np.float32(1 + 1e-6)).tobytes())
     assert (findings.poisoned, findings.bit_identical) == (0, 0)
     assert 0 < findings.max_error < 1e-5
+
+
+def test_encrypted_objects_are_audited_and_a_plain_one_among_them_is_blamed(expected: Expected, tmp_path: Path) -> None:
+    secret, key = Secret(FIRST), KEY.replace("kvl1", "kvl0")
+
+    def look_at(name: str, data: bytes) -> Findings:
+        revealed = Revealed(write_secrets(tmp_path / "secret", FIRST), expected, lambda asked: data * (asked == name))
+        return audit(revealed.keys([name]), revealed.get, expected)
+
+    right, wrong = (encrypted_bytes(secret, key, values.tobytes()) for values in (VALUES, -VALUES))
+    assert look_at(name_of(secret, key), right).bit_identical == 1
+    assert look_at(name_of(secret, key), wrong).wrong == {"wrong bytes": 1}
+    assert look_at(name_of(secret, key.replace("ab", "ef")), right).wrong == {"unknown key": 1}
+    assert look_at(key, VALUES.tobytes()).wrong == {"unreadable": 1}
 
 
 def test_an_object_that_is_shared_by_heads_has_one_head_after_the_other(expected: Expected) -> None:
