@@ -8,6 +8,9 @@ The busy engine has the clients and prompts of `busy`, but its model takes twice
 0.2 ms for each token. It then moves about 0.2 GB/s. At the full pace, loopback TCP and the cipher fill two cores, and
 the figures would show how long the engine waits for a core.
 
+A KV cache in host memory needs one more copy than a GPU's, which DMA makes. So one table has a simulated GPU: the rank takes
+the steps for a GPU, and the copies between staging rows and KV blocks are left out.
+
 For the last table, OpenSSL is told that the CPU lacks the instructions VAES and VPCLMULQDQ, as those before Ice Lake and Zen 3
 do. Caches and memory stay those of this CPU.
 """
@@ -31,6 +34,7 @@ from bench.comparison import BASELINE, MEASURED, Comparison, in_turns
 from bench.connectors import Deployment, by_default, remote
 from bench.engine import BenchEngine
 from bench.harness import KVLEDGER, Findings, Options
+from kvledger.worker.memory.layout import CacheLayout
 
 Deploy = Callable[[str], contextlib.AbstractContextManager[Deployment]]
 Settings = dict[str, dict[str, Any]]
@@ -47,7 +51,7 @@ SLOWDOWN = 2
 
 
 def run(options: Options) -> Findings:
-    """One table for each way to the store, and one for an older CPU."""
+    """One table for each way to the store, one for a simulated GPU, and one for an older CPU."""
     found = Findings()
 
     def add(title: str, rows: Rows) -> None:
@@ -60,6 +64,8 @@ def run(options: Options) -> Findings:
     for way, deploy in WAYS.items():
         options.say(f"  {way}")
         add(way, _measure(deploy, options))
+    options.say("  beside a simulated GPU")
+    add("through shared memory, beside a simulated GPU", _measure(by_default, options, has_gpu=True))
     if platform.machine() == "x86_64":
         options.say("  without VAES")
         # OpenSSL reads its variable only once in a process.
@@ -69,23 +75,28 @@ def run(options: Options) -> Findings:
     return found
 
 
-def _measure(deploy: Deploy, options: Options) -> Rows:
+def _measure(deploy: Deploy, options: Options, *, has_gpu: bool = False) -> Rows:
     torch.set_num_threads(1)
     gc.collect()
     gc.freeze()  # as vLLM's engine does once it is up
     comparison = Comparison("", "", "")
     for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
-        _transfers(comparison, deploy, block_bytes, options)
-    _busy_engine(comparison, deploy, options)
+        _transfers(comparison, deploy, block_bytes, options, has_gpu=has_gpu)
+    if not has_gpu:
+        _busy_engine(comparison, deploy, options)
     return dict(comparison.rows)
 
 
-def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, options: Options) -> None:
+def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, options: Options, *, has_gpu: bool) -> None:
     with contextlib.ExitStack() as stack:
+        if has_gpu:
+            stack.enter_context(mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()))
         sites = {  # a declined hit would have no speed
             side: transfer.start(stack, KVLEDGER, deploy, block_bytes, decline_slow_loads=False, **own)
             for side, own in SETTINGS.items()
         }
+        if has_gpu:  # only now, because the self-test compares bytes
+            stack.enter_context(mock.patch.multiple(CacheLayout, gather=_by_dma, scatter=_by_dma))
         time.sleep(0 if options.quick else transfer.START_S)
         for site in sites.values():  # the first save into new memory mostly measures page faults
             site.serve(site.prompts(1), hit=False)
@@ -99,6 +110,10 @@ def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, options
                     comparison.add(f"blocks of {block_bytes >> 10:,} KiB, {work}, GB/s", side, speed)
                     comparison.add(f"blocks of {block_bytes >> 10:,} KiB, {work}, CPU s/GB", side, cpu)
                 site.empty_store()
+
+
+def _by_dma(*_: object) -> None:
+    """A copy that takes no CPU time."""
 
 
 def _forward(tokens: int) -> None:

@@ -38,8 +38,6 @@ LONG_COPIES = 4
 """So many threads copy large batches out of shared memory for a GPU. They outrun PCIe, and more would need smaller batches."""
 TURN_WAIT_S = 0.2
 """A thread that has waited so long for its turn goes on with small batches."""
-CACHED_BYTES = 5 << 20
-"""Rows of this size stay in the processor's cache until a CPU copies them into their blocks."""
 MOST_ROWS = 512
 """The most rows of a large batch. Python holds its interpreter lock while it prepares a batch."""
 
@@ -105,14 +103,11 @@ class StagedLoad(Transfer):
     def _load_shared(
         self, source: SharedSource, run: JobRun, group: ObjectGroup, positions: Sequence[int], slot: Slot
     ) -> None:
-        count = len(positions) if group.layout.via_buffer else max(1, CACHED_BYTES // group.object_bytes)
-        for first in range(0, len(positions), count):
-            some = positions[first : first + count]
-            batch = Batch(run, group, some, slot.subslot(0, len(some)))
-            whole = decode(batch, source.read(batch))
-            right = self._writer.from_rows(batch, list(whole), settled=self.context.objects.memory_is_encrypted)
-            source.count(whole, right)
-            run.outcome.prove(right)
+        batch = Batch(run, group, positions, slot)
+        whole = decode(batch, source.read(batch))
+        right = self._writer.from_rows(batch, list(whole), settled=self.context.objects.memory_is_encrypted)
+        source.count(whole, right)
+        run.outcome.prove(right)
 
 
 class TierLoad(Transfer):
