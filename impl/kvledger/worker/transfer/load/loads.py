@@ -69,6 +69,8 @@ class StagedLoad(Transfer):
             loop = None if is_encrypted else _loop_for_shared_memory(group)
             if loop is not None and (loop.reaches_blocks or self.staging.is_aligned):
                 self._load_shared_by_loop(source, run, group, loop)
+            elif is_encrypted and group.layout.via_buffer:
+                self._load_shared_in_long_batches(source, run, group)
             else:
                 self._in_batches(run, group, partial(self._load_shared, source, run, group))
         super()._move(run)
@@ -88,6 +90,13 @@ class StagedLoad(Transfer):
                 right = self._writer.from_memory_through_rows(run, replace(group, positions=found), loop, objects, slot)
         source.count(dict.fromkeys(found, group.object_bytes), right)
         run.outcome.prove(right)
+
+    def _load_shared_in_long_batches(self, source: SharedSource, run: JobRun, group: ObjectGroup) -> None:
+        """Beside a GPU, decryption gets as many rows as the loop, because each batch costs much interpreter time."""
+        with self._turn(len(group.positions)) as rows, self._slot(run, rows, may_hang=False) as slot:
+            for first in range(0, len(group.positions), len(slot.rows)):
+                positions = group.positions[first : first + len(slot.rows)]
+                self._load_shared(source, run, group, positions, slot.subslot(0, len(positions)))
 
     @contextmanager
     def _turn(self, objects: int) -> Iterator[int]:
