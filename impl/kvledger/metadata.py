@@ -50,10 +50,11 @@ class RankHandshake(KVConnectorHandshakeMetadata):
     def check_namespace(self, of_scheduler: str) -> None:
         """Raise UnsupportedError if the scheduler would never find what this rank saves."""
         if self.namespace != of_scheduler:
+            own, theirs = (agreement.partition(WITH_SECRET)[0] for agreement in (self.namespace, of_scheduler))
             raise UnsupportedError(
                 "namespace",
-                self.namespace,
-                f"the scheduler works in namespace {of_scheduler}; give scheduler and ranks the same settings and "
+                own,
+                f"the scheduler works in namespace {theirs}; give scheduler and ranks the same settings and "
                 "environment, and compare the facts in their logs",
                 f"a rank on {self.joined.place.host}",
             )

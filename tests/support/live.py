@@ -310,7 +310,7 @@ def on_embedded(folder: Path, **more: Any) -> Callable[[dict[str, Any]], dict[st
     own = {"embedded_dir": str(folder), "global_segment_size": "32MiB", **more}
 
     def around(extra: dict[str, Any]) -> dict[str, Any]:
-        is_default = extra["store_secret"] == store_secret(extra)
+        is_default = extra.get("store_secret") == store_secret(extra)
         left_out = ("master_server_address", "mode", *["store_secret"] * is_default)
         return {name: value for name, value in extra.items() if name not in left_out} | own
 

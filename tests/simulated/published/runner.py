@@ -220,7 +220,8 @@ class Runner:
 
     def nan_in_output(self, forward: Forward) -> dict[str, int]:
         """What kvledger's search in a real runner would add to the step's output."""
-        return {name: 1 for name, work in forward.work.items() if work.request.is_wrong and self.shows_nan}
+        shows = self.has_nan and self.shows_nan  # the request that should compute NaN may never run
+        return {name: 1 for name, work in forward.work.items() if work.request.is_wrong and shows}
 
     def _admit(self, new: NewRequestData) -> Work:
         script = self.scripts[new.req_id].at(len(new.prompt_token_ids))
