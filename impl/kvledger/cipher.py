@@ -19,11 +19,13 @@ import sys
 import threading
 from collections.abc import Iterable, Sequence
 from itertools import groupby
+from operator import itemgetter, methodcaller
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
+from kvledger.secret import Secret
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -156,14 +158,17 @@ class Cipher:
     def names(self, keys: Iterable[str]) -> list[str]:
         """The name of each object in the store's memory. The commands can still read its namespace and its shard."""
         names: list[str] = []
-        for (start, is_old), alike in groupby(keys, lambda key: (key.rpartition("@")[0], self._is_old(key))):
+        # A lookup names each block of a prompt, so the loops over the keys run in C.
+        for start, split_keys in groupby(map(methodcaller("rpartition", "@"), keys), itemgetter(0)):
+            blocks = map(itemgetter(2), split_keys)
             if start.startswith(_ONE_PIECE):  # these keys are hidden already
-                names += alike
-                continue
-            secret, end = (self._old, -len(self._old_mark)) if is_old else (self._secret, None)
-            digests = secret.hide_blocks(start.rsplit("@", 2)[0], [key[len(start) + 1 : end].encode() for key in alike])
-            hidden = f"kvl{HIDDEN}@{start.partition('@')[2]}@{secret.fingerprint}"
-            names += [hidden + digest[:DIGEST_BYTES].hex() for digest in digests]
+                names += map(f"{start}@".__add__, blocks)
+            elif not self._old_mark:
+                names += _hidden(self._secret, start, blocks)
+            else:
+                for is_old, alike in groupby(blocks, self._is_old):
+                    unmarked = map(methodcaller("removesuffix", self._old_mark), alike)
+                    names += _hidden(self._old if is_old else self._secret, start, unmarked)
         return names
 
     def encrypt(self, key: str, name: str, source: int, size: int, target: int) -> int:
@@ -214,6 +219,13 @@ class Cipher:
         secret = self._old if self._is_old(key) else self._secret
         nonce = int.from_bytes(footer[SALT_BYTES : SALT_BYTES + NONCE_BYTES], "big")
         return self._aes(secret.cipher_key(footer[:SALT_BYTES], name.encode())), nonce
+
+
+def _hidden(secret: Secret, start: str, blocks: Iterable[str]) -> Iterable[str]:
+    """The names of format 5 for keys that differ only in their last field."""
+    digests = secret.hide_blocks(start.rsplit("@", 2)[0], map(str.encode, blocks))
+    endings = map(bytes.hex, map(itemgetter(slice(DIGEST_BYTES)), digests))
+    return map(f"kvl{HIDDEN}@{start.partition('@')[2]}@{secret.fingerprint}".__add__, endings)
 
 
 def _nonce(first: int, index: int) -> bytes:
