@@ -97,6 +97,8 @@ def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, options
         }
         if has_gpu:  # only now, because the self-test compares bytes
             stack.enter_context(mock.patch.multiple(CacheLayout, gather=_by_dma, scatter=_by_dma))
+            for site in sites.values():  # the self-test's pattern has NaN, which would stop each save
+                site.engine.ranks[0].rank_side.threads.save.staging.buffer.zero_()
         time.sleep(0 if options.quick else transfer.START_S)
         for site in sites.values():  # the first save into new memory mostly measures page faults
             site.serve(site.prompts(1), hit=False)
