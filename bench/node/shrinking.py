@@ -17,7 +17,7 @@ from kvledger.worker.memory.layout import CacheLayout
 SIZES = {"DEVICE_BYTES", "PIECE_BYTES", "BATCH_BYTES", "COPY_BYTES", "BYTES_AT_ONCE"}
 """Constants of a rank."""
 BYTE_S = 1 / 7e9 + 1 / PCIE_BYTES_PER_S
-"""A loading thread copies and decrypts 7 GB/s on a core of its own, and then the bytes cross PCIe."""
+"""A loading thread copies and decrypts 7 GB/s on a fast core of its own, and then the bytes cross PCIe."""
 
 
 def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
