@@ -177,9 +177,8 @@ class Form(NamedTuple):
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The key of one shard of each block."""
         keys = self.written_keys(space, names, shard=shard, epoch=epoch)
-        if (
-            self.has_old_secret and not space.secrets
-        ):  # only the store client knows these secrets, so it must be told which
+        # Only the store client uses `store_secrets`, so the key must tell it which of them.
+        if self.has_old_secret and not space.secrets:
             return [key + space.old_secret_mark for key in keys]
         return keys
 
