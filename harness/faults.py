@@ -170,6 +170,9 @@ class FaultyStore(ForwardingClient):
         self._inner.unregister(ptr)
         self.registered.pop(ptr, None)
 
+    def remove_unused(self, keys: list[str]) -> list[int]:
+        return self._run("remove", self._inner.remove_unused, keys)
+
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
         return self._inner.remove_by_prefix(prefix, force=force)
 

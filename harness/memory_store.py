@@ -67,6 +67,9 @@ class MemoryStore(StoreClient):
     def remove(self, keys: list[str]) -> list[int]:
         return [int(Code.OBJECT_NOT_FOUND) if self.objects.pop(key, None) is None else 0 for key in keys]
 
+    def remove_unused(self, keys: list[str]) -> list[int]:
+        return self.remove(keys)
+
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
         del force
         return len(self.remove([key for key in self.objects if key.startswith(prefix)]))

@@ -112,9 +112,9 @@ def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
     copy_some = StagedSave._copy_some
 
     def release_early(store, progress, *rest):
-        count = copy_some(store, progress, *rest)
+        left = copy_some(store, progress, *rest)
         store.context.ledger.copied(progress.job.job_id)
-        return count
+        return left
 
     monkeypatch.setattr(StagedSave, "_copy_some", release_early)
     monkeypatch.setattr(RankLedger, "check_pinned", lambda _self, _job_id: None)  # kvledger's own check comes first

@@ -119,6 +119,22 @@ def test_the_copy_from_a_device_is_checked(engines):
     assert engine.stored_keys() == []
 
 
+@pytest.mark.parametrize("devices", [("cpu",), ()], ids=["host", "device"])
+@pytest.mark.parametrize("kind", ["plain", "heads first", "heads by layer", "window"])
+def test_no_block_behind_a_nan_is_offered_to_the_store(engines, kind, devices, monkeypatch):
+    monkeypatch.setattr("kvledger.worker.memory.layout.HOST_DEVICES", devices)
+    monkeypatch.setattr(StagedSave, "_slot_rows", lambda *_: 1)
+    engine = engines(**KINDS[kind])
+    request = first_step(engine, "faulty", PROMPT)
+    write_nan(engine, "faulty", 5)
+    save = engine.ranks[0].connector.rank_side.threads.save
+    with mock.patch.object(save.send_queue, "add", wraps=save.send_queue.add) as sent:
+        engine.run_to_idle()
+    layout = save.context.objects.layouts[engine.shape.group(1)]
+    offered = [key for (batch,), _ in sent.call_args_list if batch.group.layout is layout for key in batch.keys]
+    assert [*map(engine.hash_in, offered)] == request.block_hashes[:1]
+
+
 @pytest.fixture
 def copies():
     """No rank copies a block until this event is set. So the scheduler side confirms later saves before it hears of a NaN."""

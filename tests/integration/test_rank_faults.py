@@ -50,12 +50,15 @@ class TestStoreFaults:
         assert [(r.job_id, r.result, r.bad) for r in first] == [(1, result, (0, 1))]
         assert [(r.job_id, r.result) for r in second] == [(2, Result.DONE)]
 
-    @pytest.mark.parametrize(("code", "result", "held"), [(-200, Result.REFUSED, 0), (-800, Result.INDETERMINATE, 3)])
-    def test_only_the_failed_block_is_bad_and_may_hold_the_whole_slot(self, make_rank, code, result, held):
+    @pytest.mark.parametrize(
+        ("code", "result", "bad", "held"), [(-200, Result.REFUSED, 2, 0), (-800, Result.INDETERMINATE, 1, 3)]
+    )
+    def test_only_one_block_is_bad_and_may_hold_the_whole_slot(self, make_rank, code, result, bad, held):
+        """The last block gives its room to a refused block."""
         rank = make_rank(seed=1, quarantine_s=60.0, refused_retry_s=0)
         rank.client.add(Fault(operation="put", code=code, positions=frozenset({1})))
         reports = rank.run(job(1, Kind.STORE, [0, 1, 2], [0, 1, 2]))
-        assert [(r.result, r.bad) for r in reports] == [(result, (1,))]
+        assert [(r.result, r.bad) for r in reports] == [(result, (bad,))]
         assert rank.side.snapshot().quarantined_rows == held
 
     def test_direct_transfer_that_may_still_move_is_reported_only_after_the_quarantine(self, make_rank):

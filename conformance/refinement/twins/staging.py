@@ -57,10 +57,10 @@ def copied_with_first_slot() -> Iterator[Swap]:
 
     def copy_and_tell(
         self: StagedSave, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], names: Sequence[str]
-    ) -> int:
-        count = copy_some(self, progress, group, left, names)
+    ) -> Sequence[int]:
+        left = copy_some(self, progress, group, left, names)
         self.context.ledger.copied(progress.job.job_id)
-        return count
+        return left
 
     yield StagedSave, "_copy_some", copy_and_tell
     yield RankLedger, "check_pinned", lambda _self, _job_id: None

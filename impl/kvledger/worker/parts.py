@@ -35,6 +35,7 @@ from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.streams import CopyStreams, stream_count
 from kvledger.worker.transfer.context import RankContext
+from kvledger.worker.transfer.last_layer import LastLayer
 from kvledger.worker.transfer.load_times import LoadTimes
 from kvledger.worker.transfer.locked_ledger import LockedRankLedger
 from kvledger.worker.transfer.objects import RankObjects
@@ -115,7 +116,7 @@ class RankParts:
         row_bytes = objects.largest.object_bytes + objects.bytes_beside_kv
         if objects.device.type not in ("cpu", "meta"):
             streams = CopyStreams(objects.device, stream_count(max(DEVICE_BYTES, row_bytes)), context.fence_timeout_s)
-            for layout in objects.layouts.values():
+            for layout in (*objects.layouts.values(), *(layer.layout for layer in objects.last_layers.values())):
                 layout.streams = streams
         self._log_layouts(objects)
         budget = budget_for(self.settings, row_bytes)
@@ -147,6 +148,8 @@ class RankParts:
 
     def _objects(self, layouts: Mapping[int, CacheLayout], floats: Mapping[str, Floats]) -> RankObjects:
         nan_checks = {layout: check for layout in layouts.values() if (check := NanCheck.of(layout, floats))}
+        if self.storage.is_direct:
+            nan_checks = {}
         shard, integrity = self.rank // self.replicas, self.settings.integrity
         return RankObjects(
             layouts=layouts,
@@ -161,7 +164,8 @@ class RankParts:
             replicas=self.replicas,
             state_groups=self.state_groups,
             one_pass={} if self.storage.is_direct else self._one_pass(layouts),
-            nan_checks={} if self.storage.is_direct else nan_checks,
+            nan_checks=nan_checks,
+            last_layers={layout: LastLayer.of(layout, check.layer, floats) for layout, check in nan_checks.items()},
         )
 
     def _one_pass(self, layouts: Mapping[int, CacheLayout]) -> dict[CacheLayout, OnePass]:

@@ -16,6 +16,7 @@ from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.memory.staging import Slot
+from kvledger.worker.transfer.last_layer import LastLayer
 
 
 class UsedBlocks(NamedTuple):
@@ -101,6 +102,8 @@ class RankObjects:
     """For each layout that the copy loop fits."""
     nan_checks: Mapping[CacheLayout, NanCheck] = field(default_factory=dict)
     """For each layout that has a layer of plain floats."""
+    last_layers: Mapping[CacheLayout, LastLayer] = field(default_factory=dict)
+    """For each layout of `nan_checks`."""
 
     @property
     def bytes_beside_kv(self) -> int:

@@ -30,6 +30,8 @@ class SaveProgress:
         """By position, from the first copy on."""
         self.stored: dict[int, int] = {}
         """By position: the store's answer to whether it has the object. The first batch asks for the whole job."""
+        self.has_taken_back = False
+        """Whether the job has removed objects to make room. The room that it makes itself earns it no further waits."""
         self._outcome = Outcome(set(share))
         self._open = 1  # the copying, and each batch that is not over
         self._lock = threading.Lock()
@@ -53,6 +55,17 @@ class SaveProgress:
         """These objects are stored."""
         with self._lock:
             self._outcome.prove(positions)
+
+    def has_put(self, position: int) -> bool:
+        """Whether the object is stored, and was not before this job."""
+        return self.stored[position] == 0 and position not in self._outcome.unproven
+
+    def take_back(self, positions: Sequence[int]) -> None:
+        """The job has removed these objects again, so they count as refused."""
+        with self._lock:
+            self.has_taken_back = True
+            self._outcome.unproven.update(positions)
+            self._outcome.worsen(Result.REFUSED)
 
     def worsen(self, result: Result) -> None:
         """Something went wrong for the whole job."""
@@ -97,8 +110,8 @@ class SlotBatch:
 
     @property
     def order(self) -> tuple[int, int]:
-        """Its place among batches: as vLLM computed the blocks."""
-        return self.job.job_id, self.positions[0]
+        """Its place among batches: the oldest job first, and within a job the last blocks first."""
+        return self.job.job_id, -self.positions[0]
 
     def staged(self, row: int) -> Staged:
         """The object to send or write. A row is compressed only now, because now it holds up no KV block."""
@@ -118,7 +131,7 @@ class SlotBatch:
 
 
 class SendQueue:
-    """Batches in the order of their blocks, also those that come back. Thread-safe.
+    """Batches in the order of their jobs, also those that come back. Thread-safe.
 
     While the first waits for its time, so do the others: a store that has no room has none for them either, and what is
     sent last is what it keeps longest. Sent out of order, the blocks of old prompts would drive out those of young ones.

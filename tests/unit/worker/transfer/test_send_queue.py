@@ -1,4 +1,4 @@
-"""Copied objects that wait for the store: in the order of their blocks, also those that come back."""
+"""Copied objects that wait for the store: in the order of their jobs, also those that come back."""
 
 import torch
 
@@ -21,11 +21,11 @@ def taken(send_queue: SendQueue, most: int = 100) -> list[tuple[int, int]]:
     return [p.order for p in send_queue.take(most, lambda: next(rounds)) or ()]
 
 
-def test_batches_are_taken_in_the_order_of_their_blocks_as_many_as_fit():
+def test_the_oldest_jobs_last_blocks_are_taken_first_as_many_as_fit():
     send_queue = SendQueue(FakeClock())
     for order in ((2, 0), (1, 2), (1, 0), (3, 0)):
         send_queue.add(batch(*order))
-    assert taken(send_queue, most=5) == [(1, 0), (1, 2)]
+    assert taken(send_queue, most=5) == [(1, -2), (1, 0)]
     assert taken(send_queue, most=1) == [(2, 0)]
     assert taken(send_queue) == [(3, 0)]
 

@@ -8,10 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.protocol import Kind, Result
+from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.transfer.last_layer import LastLayer
 from kvledger.worker.transfer.objects import RankObjects
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
-from tests.unit.worker.ranks import KV, PASSED, Rank, before
+from tests.unit.worker.ranks import KV, PASSED, Rank, before, block_of
 
 BLOCKS, ALL = (5, 2, 7), (0, 1, 2)
 
@@ -22,10 +24,12 @@ class Saver(Rank):
     def __init__(self):
         super().__init__()
         spoiled = KV[7].numpy().tobytes()
-        self.context.objects.nan_checks[self.layout] = SimpleNamespace(
+        check = SimpleNamespace(
             layer="layer.0",
             rows_with_nan=lambda rows: [at for at, row in enumerate(rows) if row.tobytes().startswith(spoiled)],
         )
+        self.context.objects.nan_checks[self.layout] = check
+        self.context.objects.last_layers[self.layout] = LastLayer(CacheLayout(self.layout.layers), check)
         self.staged = StagedSave(
             self.context,
             self.staging,
@@ -47,6 +51,41 @@ def test_a_nan_fails_its_job_and_is_reported_with_its_position_and_layer(caplog)
     assert line.levelno == logging.ERROR
     assert "the KV cache of layer.0 holds NaN" in line.getMessage()
     assert line.getMessage().endswith("its GPU, dtype and quantization (docs/guides/monitoring.md#kvledgernan)")
+
+
+def sent_at_once(rank, blocks, **fields):
+    """The blocks that the store gets if it takes each slot before the next is filled."""
+    queue = rank.staged.send_queue
+    before(rank.staging, "take", lambda: rank.staged.send(queue.drain()))
+    rank.save(blocks, **fields)
+    return [*map(block_of, rank.backend.objects)]
+
+
+@pytest.mark.parametrize(
+    ("blocks", "stored"), [((7, 1, 2, 3, 4), []), ((0, 1, 7, 3, 4, 5), [0, 1]), ((0, 1, 2, 3, 7), [0, 1, 2, 3])]
+)
+def test_the_slots_before_a_nan_are_stored_and_no_block_behind_it(blocks, stored):
+    rank = Saver()
+    assert sent_at_once(rank, blocks) == stored
+    assert list(rank.context.nan_blocks) == [(1, blocks.index(7))]
+
+
+def test_the_bits_of_a_partly_filled_block_do_not_change_the_order():
+    assert sent_at_once(Saver(), BLOCKS, partial=(2,)) == [7, 2, 5]
+
+
+def test_the_first_nan_of_a_slot_is_reported():
+    rank = Saver()
+    rank.cache[2] = KV[7]
+    rank.save((2, 7))
+    assert list(rank.context.nan_blocks) == [(1, 0)]
+
+
+@pytest.mark.parametrize(("blocks", "reads"), [((1, 2), 0), ((1, 2, 3, 4), 2)])
+def test_blocks_are_searched_before_their_copy_once_and_only_if_they_need_several_slots(blocks, reads):
+    rank = Saver()
+    made = before(rank.context.objects.last_layers[rank.layout].layout, "gather", lambda: None)
+    assert (rank.save(blocks), len(made)) == ([(Result.DONE, ())], reads)
 
 
 def test_later_jobs_of_that_generation_are_dropped_and_other_generations_go_on():

@@ -75,7 +75,7 @@ def test_one_call_asks_for_all_objects_of_a_job_and_only_the_missing_objects_are
     rank.gather()
     for batch in rank.queue.drain():
         rank.save.send([batch])
-    assert (rank.calls(), rank.reports()) == ([("exists", [5, 2, 7]), ("put", [5, 2])], [(Result.DONE, ())])
+    assert (rank.calls(), rank.reports()) == ([("exists", [5, 2, 7]), ("put", [2]), ("put", [5])], [(Result.DONE, ())])
 
 
 def test_a_spare_thread_never_sees_only_some_answers_of_a_job():
@@ -133,7 +133,7 @@ def test_released_blocks_are_neither_read_nor_sent(*, owner, method, copies, rel
         ({("exists", 5): OSError()}, (Result.UNAVAILABLE, ALL), 0, True),
         ({("exists", 5): Code.RPC_FAIL}, (Result.UNAVAILABLE, (0,)), 0, True),
         ({("put", 5): OSError()}, (Result.INDETERMINATE, ALL), 3, True),
-        ({("put", 5): Code.TRANSFER_FAIL}, (Result.INDETERMINATE, (0,)), 2, True),
+        ({("put", 5): Code.TRANSFER_FAIL}, (Result.INDETERMINATE, (0,)), 1, True),
         ({("put", 5): Code.INVALID_PARAMS, ("put", 7): FULL}, (Result.FAILED, (0, 2)), 0, False),
     ],
 )
@@ -160,14 +160,14 @@ def test_an_open_breaker_lets_a_call_through_after_its_delay(now, report, transi
 @pytest.mark.parametrize(("retry_s", "times_ms"), [(0.3, [5, 15, 35, 75, 155, 255]), (0.005, [5])])
 def test_a_refused_object_is_sent_again_after_growing_pauses(retry_s, times_ms):
     rank = Storer(retry_s=retry_s)
-    rank.store.answers["put", 2] = FULL
+    rank.store.answers["put", 7] = FULL
     rank.gather()
     for time_ms in times_ms:
         assert rank.send() == []
         rank.clock.now = rank.queue.waiting()[0].due
         assert rank.clock.now == pytest.approx(time_ms / 1000)
-    assert rank.send() == [(Result.REFUSED, (1,))]
-    assert rank.calls()[2:] == [("put", [2])] * len(times_ms)
+    assert rank.send() == [(Result.REFUSED, (2,))]
+    assert rank.calls()[2:] == [("put", [7])] * len(times_ms)
 
 
 def test_refused_objects_wait_as_long_as_the_store_makes_room():
@@ -192,7 +192,7 @@ def test_after_a_refusal_calls_are_small_for_a_while_and_end_at_the_next_refusal
     rank.clock.now, rank.backend.objects = staged_save.CAREFUL_S, {}
     rank.gather(job_id=2)
     rank.send()
-    assert [blocks for call, blocks in rank.calls() if call == "put"] == [[5, 2, 7], [2], [2], [7], [5, 2, 7]]
+    assert [blocks for call, blocks in rank.calls() if call == "put"] == [[7, 2, 5], [7], [7], [2], [7, 2, 5]]
 
 
 def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatch):
@@ -201,10 +201,10 @@ def test_a_put_that_timed_out_keeps_its_quarantine_and_ends_the_calls(monkeypatc
     rank.store.answers = {("put", block): FULL for block in BLOCKS}
     rank.gather()
     rank.send()
-    rank.store.answers, rank.store.asked = {("put", 5): Code.TRANSFER_FAIL}, []
+    rank.store.answers, rank.store.asked = {("put", 7): Code.TRANSFER_FAIL}, []
     rank.send()
     assert rank.staging.quarantined() == 2
-    assert rank.calls() == [("put", [5])]
+    assert rank.calls() == [("put", [7])]
 
 
 def refused_for_s(rank, job_id):
@@ -252,11 +252,11 @@ def test_a_lane_that_dies_in_its_call_leaves_that_slot_in_quarantine_and_ends_ea
     rank.gather()
     batches = rank.queue.drain()
     rank.save.send(batches[:1])
-    rank.store.answers["put", BLOCKS[2]] = SystemExit()
+    rank.store.answers["put", BLOCKS[0]] = SystemExit()
     with pytest.raises(SystemExit):
         rank.save.send(batches[1:])
     rank.save.lost(batches)
-    assert (rank.reports(), rank.staging.quarantined()) == ([(Result.INDETERMINATE, (2,))], 1)
+    assert (rank.reports(), rank.staging.quarantined()) == ([(Result.INDETERMINATE, (0,))], 1)
 
 
 def test_a_slot_that_the_folder_takes_over_is_not_given_back():

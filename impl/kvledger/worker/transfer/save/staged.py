@@ -3,13 +3,15 @@
 A *slot* is a part of the staging memory with one row for each object. The two threads let the rank copy the next blocks
 while the store is busy, and one call can carry objects of several jobs. If the store is full, an object waits in its
 slot, and its KV block is free already.
+
+A full store evicts the oldest puts first, and a block is useless without the blocks before it. So a job's last blocks go first.
 """
 
 import logging
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from itertools import islice
+from itertools import compress, islice
 
 from kvledger.errors import ProtocolError
 from kvledger.keys import COMPRESSED
@@ -139,16 +141,17 @@ class StagedSave:
             groups = [group.without_sums() for group in groups]
         # What cannot be checked comes last, so that a NaN in another group keeps it out of the store.
         for group in sorted(groups, key=lambda group: not self._checks_all(progress.job, group)):
-            left = group.positions
+            left = group.positions[::-1]
             while left and progress.goes_well:
-                copied = self._copy_some(progress, group, left, keys)
-                left = left[copied:]
+                left = self._copy_some(progress, group, left, keys)
 
     def _checks_all(self, job: Job, group: ObjectGroup) -> bool:
         return group.layout in self.context.objects.nan_checks and not any(p in group.positions for p in job.partial)
 
-    def _copy_some(self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]) -> int:
-        """`RankCopySlot`: copy as many of these positions as one slot has room for, and return their number."""
+    def _copy_some(
+        self, progress: SaveProgress, group: ObjectGroup, left: Sequence[int], keys: Sequence[str]
+    ) -> Sequence[int]:
+        """`RankCopySlot`: copy as many of these positions as one slot has room for, and return the others."""
         job = progress.job
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
@@ -160,18 +163,28 @@ class StagedSave:
         slot = self.staging.take(most, timeout_s)
         if slot is None:
             raise NoSlotError(timeout_s)
-        positions = left[: len(slot.rows)]
-        batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group)
         try:
+            is_first_of_several = len(slot.rows) < len(left) == len(group.positions)
+            if is_first_of_several and self._has_nan(job, group, slot):
+                left = group.positions  # the copies then end at the NaN, before any block that builds on it
+            positions = left[: len(slot.rows)]
             self._copy_blocks(job, group, positions, slot)
         except BaseException:
             self.staging.give_back(slot)
             raise
+        batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group)
         if not (self._compress and group.is_compressed):
             batch.packed = dict.fromkeys(batch.rows, group.object_bytes)
         progress.begin_batch()
         self.send_queue.add(batch)
-        return len(positions)
+        return left[len(positions) :]
+
+    def _has_nan(self, job: Job, group: ObjectGroup, scratch: Slot) -> bool:
+        if (layer := self.context.objects.last_layers.get(group.layout)) is None:
+            return False
+        self.context.check_active(job)
+        self.context.ledger.check_pinned(job.job_id)
+        return layer.has_nan([job.block_ids[p] for p in group.positions if p not in job.partial], scratch)
 
     def _slot_rows(self, group: ObjectGroup) -> int:
         least = len(self.staging) // SLOTS_BESIDE_GPU if group.layout.via_buffer else 0
@@ -184,9 +197,11 @@ class StagedSave:
         self.context.ledger.check_pinned(job.job_id)
         self.context.check_active(job)  # given up meanwhile: the copied bytes may be another request's
         if check := self.context.objects.nan_checks.get(group.layout):
-            for row in check.rows_with_nan(slot.rows.numpy()):
-                if positions[row] not in job.partial:
-                    raise NanError(positions[row], check.layer)
+            spoiled = [
+                positions[row] for row in check.rows_with_nan(slot.rows.numpy()) if positions[row] not in job.partial
+            ]
+            if spoiled:
+                raise NanError(min(spoiled), check.layer)
 
     # -- slots to the store --------------------------------------------------
 
@@ -313,17 +328,37 @@ class StagedSave:
         last_s = 0.0 if makes_room else max(batch.pause_s for batch in batches)
         pause_s = min(2 * last_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
         waits = False
+        without_room = []
         for batch in batches:
             if not batch.rows:
                 self._end(batch, Result.DONE)
-            elif batch.slot.motion.goes_on or not batch.progress.goes_well or pause_s > self._retry_budget_s:
+            elif batch.slot.motion.goes_on or not batch.progress.goes_well:
                 self._end(batch, Result.REFUSED)
+            elif pause_s > self._retry_budget_s or batch.progress.has_taken_back:
+                without_room.append(batch)
             else:
                 batch.pause_s = pause_s
                 batch.due = self.context.clock() + pause_s
                 waits = True
                 self.send_queue.add(batch)
         self._retry_budget_s -= pause_s * waits
+        for batch in reversed(without_room):  # a job's first blocks have the first claim
+            self._replace_later_blocks(batch)
+
+    def _replace_later_blocks(self, batch: SlotBatch) -> None:
+        """The store makes no room. So the job removes later blocks that it has put, which are useless without this batch.
+
+        If there are none, the batch ends as refused.
+        """
+        batch.rows.sort(key=batch.positions.__getitem__)
+        progress, first = batch.progress, batch.positions[batch.rows[0]]
+        later = [p for p in batch.group.positions if p > first and progress.has_put(p)][-len(batch.rows) :]
+        gone = self.context.store.remove_unused([progress.keys[p] for p in later]) if later else []
+        if any(gone):
+            progress.take_back(list(compress(later, gone)))
+            self.send_queue.add(batch)
+        else:
+            self._end(batch, Result.REFUSED)
 
     # -- ends ------------------------------------------------------------------
 

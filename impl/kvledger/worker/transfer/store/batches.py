@@ -45,6 +45,15 @@ class StoreBatches:
         with contextlib.suppress(StoreCallError):  # counted by the call
             self.calls.call("remove", (0, int(Code.OBJECT_NOT_FOUND)), lambda: self.calls.client.remove(keys))
 
+    def remove_unused(self, keys: list[str]) -> list[bool]:
+        """Whether each object was removed. An object with a lease stays."""
+        expected = (0, int(Code.OBJECT_NOT_FOUND), int(Code.OBJECT_HAS_LEASE))
+        try:
+            codes = self.calls.call("remove", expected, lambda: self.calls.client.remove_unused(keys))
+        except StoreCallError:  # counted by the call
+            return [False] * len(keys)
+        return [code == 0 for code in codes]
+
     def reject(self, batch: Batch, positions: Sequence[int]) -> None:
         if positions:
             batch.run.outcome.worsen(Result.FAILED)
