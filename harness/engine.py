@@ -149,7 +149,8 @@ class Run(Engine):
         from kvledger.vllm_glue.compat import hashed_ahead  # --help works before kvledger is installed
 
         started = time.monotonic()
-        self.order = Order(**order | {"plan": Plan(**order["plan"])})
+        fields: dict[str, Any] = order | {"plan": Plan(**order["plan"])}
+        self.order = Order(**fields)
         super().__init__(set_up(self.order) | options, progress)
         self.startup_s = time.monotonic() - started
         progress.send("serving", startup_s=self.startup_s)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs kvledger and vLLM for CPU on conda-forge's Python, and prints the path of that Python. About 3 GB, in .cache.
-# Usage: scripts/conda_python.sh     (tests/real/e2e/test_conda_python.py runs it)
+# Installs kvledger, vLLM for CPU and the test tools on conda-forge's Python 3.12, and prints its path. About 3 GB, in .cache.
+# Usage: scripts/conda_python.sh     (tests/real/e2e/test_conda_python.py and scripts/oldest.sh run it)
 # Needs: micromamba, and the environment of scripts/setup.sh.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -25,8 +25,8 @@ install() {
     index=${PIP_INDEX_URL:-$("$VENV/bin/python" -m pip config get global.index-url 2>/dev/null || true)}
     timeout 1200 env ${index:+UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$index}"} "$VENV/bin/uv" pip install -q \
         --python "$FOLDER/bin/python" --override "$FOLDER/left-out.txt" --constraint "$ROOT/constraints.txt" \
-        -e "${ROOT}[cpu]" ||
-        fail "$EXIT_SETUP" "kvledger[cpu] could not be installed in $FOLDER" "see above" "try again"
+        -e "${ROOT}[cpu,test,bench]" ||
+        fail "$EXIT_SETUP" "kvledger[cpu,test,bench] could not be installed in $FOLDER" "see above" "try again"
     fingerprint >"$STAMP"
 }
 

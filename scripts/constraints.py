@@ -9,7 +9,10 @@ from packaging.utils import canonicalize_name
 HEADER = """\
 # The versions that `./dev setup` and CI install, so that a new release of a dependency cannot change a result.
 # A user's `pip install` does not read this file. `./dev setup --upgrade` writes it."""
-CHOSEN_ELSEWHERE = {"kvledger", "kvledger-conformance", "pip", "setuptools", "torch", "uv"}
+CHOSEN_ELSEWHERE = {
+    *("kvledger", "kvledger-conformance", "pip", "setuptools", "uv"),
+    *("torch", "nvidia-cuda-cupti", "nvidia-cuda-runtime"),
+}
 """By scripts/setup.sh, or by the version of Python."""
 
 

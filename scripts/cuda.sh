@@ -25,6 +25,8 @@ else
     use_releases
     libraries=$("$python" -m tests.support.cuda.build) || exit "$EXIT_SETUP"
     export LD_LIBRARY_PATH="$libraries:$LD_LIBRARY_PATH"
+    # A converted PyTorch would find NVIDIA's runtime first, and Mooncake would then get that one, too.
+    export LD_PRELOAD="$libraries/libcudart.so.13${LD_PRELOAD:+:$LD_PRELOAD}"
     device=(-p tests.support.cuda.device)
 fi
 if [ "$*" = --set-up ]; then exit; fi

@@ -10,10 +10,9 @@ readonly ROOT
 readonly WITH_CUDA=${KVLEDGER_DEV_CUDA:-}
 readonly VENV="${KVLEDGER_DEV_VENV:-$ROOT/.venv}${WITH_CUDA:+-cuda}"
 readonly LOG="$ROOT/.cache/setup.log"
+# As in .python-version: vLLM and Mooncake have no builds for a later Python.
 readonly NEWEST_PYTHON=3.14 ANY_PYTHON=3.99
-# Mooncake's wheel without CUDA exists for no Python after 3.13.
-if [ -n "$WITH_CUDA" ]; then readonly NEWEST_FOR_SETUP=$NEWEST_PYTHON; else readonly NEWEST_FOR_SETUP=3.13; fi
-readonly PYTHONS=(python3 python3.14 python3.13 python3.12 python3.11)
+readonly PYTHONS=("python$NEWEST_PYTHON" python3 python3.15 python3.13 python3.12)
 
 # Where CPU builds of torch are, if pip's own index has none. Setting up reads it, and so does the conformance suite for
 # its environments per vLLM release.
@@ -44,30 +43,29 @@ install_packages() {
         fail "$EXIT_SETUP" "apt-get could not install $*" "see $LOG" "install them by hand, then repeat the command"
 }
 
-# is_python COMMAND NEWEST: whether it runs, and is a Python from 3.11 to NEWEST.
+# is_python COMMAND NEWEST: whether it runs, and is a Python from 3.12 to NEWEST.
 is_python() {
-    "$1" -c "import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (${2/./, }))" 2>/dev/null
+    "$1" -c "import sys; sys.exit(not (3, 12) <= sys.version_info[:2] <= (${2/./, }))" 2>/dev/null
 }
 
-# Prints a Python of at least 3.11, which is enough for a help text, TLC and the solvers: $PYTHON, or the first that fits.
+# Prints a Python of at least 3.12, which is enough for a help text, TLC and the solvers: $PYTHON, or the first that fits.
 find_python() {
-    first_python "$ANY_PYTHON" || fail "$EXIT_MISSING" "no Python 3.11 or newer" "tried ${PYTHON:+$PYTHON }${PYTHONS[*]}" \
-        "install one (Debian, Ubuntu: apt-get install python3 python3-venv) or name it: PYTHON=/path/to/python3 ./dev …"
+    first_python "$ANY_PYTHON" || fail "$EXIT_MISSING" "no Python 3.12 or newer" "tried ${PYTHON:+$PYTHON }${PYTHONS[*]}" \
+        "install one (for example: uv python install $NEWEST_PYTHON) or name it: PYTHON=/path/to/python3 ./dev …"
 }
 
 # Prints a Python for which all packages of $VENV exist.
 find_python_for_setup() {
-    local newest=$NEWEST_FOR_SETUP why="Mooncake's wheel without CUDA exists for no later Python"
-    if [ -n "$WITH_CUDA" ]; then why="kvledger is tested with no later Python"; fi
+    local newest=$NEWEST_PYTHON why="vLLM and Mooncake have no builds for a later Python"
     check_named_python "$newest" "$why"
-    first_python "$newest" || fail "$EXIT_MISSING" "no Python 3.11 to $newest" "tried ${PYTHONS[*]}; $why" \
+    first_python "$newest" || fail "$EXIT_MISSING" "no Python 3.12 to $newest" "tried ${PYTHONS[*]}; $why" \
         "install one (for example: uv python install $newest) or name it: PYTHON=/path/to/python$newest ./dev …"
 }
 
 # check_named_python NEWEST WHY: an environment must not silently get another Python than the one that $PYTHON names.
 check_named_python() {
-    local range="3.11 to $1"
-    if [ "$1" = "$ANY_PYTHON" ]; then range="3.11 or newer"; fi
+    local range="3.12 to $1"
+    if [ "$1" = "$ANY_PYTHON" ]; then range="3.12 or newer"; fi
     if [ -n "${PYTHON:-}" ] && ! is_python "$PYTHON" "$1"; then
         fail "$EXIT_MISSING" "PYTHON=$PYTHON is no Python $range" "$2" "name another Python, or unset PYTHON"
     fi

@@ -1,4 +1,4 @@
-"""Makes an environment for a Mooncake release that has no wheel for CPU, and prints the shell lines that select it.
+"""Makes an environment with the wheel for CUDA of a Mooncake release, and prints the shell lines that select it.
 
     exports=$(python -m scripts.mooncake_release 0.3.14) && eval "$exports"
 
@@ -30,10 +30,10 @@ LOCK_TIMEOUT_S = 1800
 
 def search_paths(release: str) -> dict[str, Path]:
     """The folder to put first in each variable. Makes the environment if it is missing or outdated."""
-    folder = CACHE / release
+    folder = CACHE / f"{release}-{sys.implementation.cache_tag}"
     packages, libraries, stamp = folder / "packages", folder / "libraries", folder / "stamp"
     sources = Path(__file__).read_bytes() + Path(no_driver.__file__).read_bytes()
-    recipe = f"{sys.implementation.cache_tag} {hashlib.sha256(sources).hexdigest()}"
+    recipe = hashlib.sha256(sources).hexdigest()
     CACHE.mkdir(parents=True, exist_ok=True)
     with FileLock(CACHE / ".lock", timeout=LOCK_TIMEOUT_S):
         if not stamp.exists() or stamp.read_text(encoding="ascii") != recipe:

@@ -11,7 +11,8 @@ ROOT = Path(__file__).resolve().parent.parent
 VLLM = ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0")
 """The tested releases, oldest first. The oldest is in .venv."""
 MOONCAKE = "0.3.14"
-"""The tested release beside the release in .venv."""
+"""The newest release with a build for CUDA. .venv has a later one."""
+OLDEST_MOONCAKE = "0.3.13.post1"
 PREVIOUS = "71efb5e8"
 """The commit of kvledger's previous release."""
 SEED_VARIABLE = "TEST_SEED"

@@ -2,12 +2,13 @@
 # Sets up .venv: vLLM for CPU, Mooncake, kvledger itself (editable) and the test tools.
 # With KVLEDGER_DEV_CUDA set, it sets up .venv-cuda with the builds for CUDA.
 # Usage: scripts/setup.sh [--force | --upgrade]     (`./dev setup`; the other verbs call it too)
-# Needs: bash, Python 3.11 to 3.13 (for CUDA also 3.14), a package index. Done once: a stamp in .venv remembers what was installed.
+# Needs: bash, Python 3.12 to 3.14, a package index. Done once: a stamp in .venv remembers what was installed.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
 readonly TORCH=2.13.0
-readonly UV=uv==0.13.15
+readonly LINKED_BY_TORCH=(nvidia-cuda-runtime==13.0.96 nvidia-cuda-cupti==13.0.85)
+readonly UV=uv==0.14.1
 readonly STAMP="$VENV/.kvledger-setup"
 readonly CONSTRAINTS="$ROOT/constraints.txt"
 readonly STEPS=4
@@ -15,10 +16,12 @@ readonly STEPS=4
 # What vLLM for CPU asks for and we do without: triton has 1 GB, and PyPI's builds of the others are for CUDA; beside them vLLM
 # for CPU does not start.
 readonly LEFT_OUT=(triton torchvision torchaudio torchcodec)
+# PyTorch is left out of that step too, because PyPI's build would bring all of CUDA. So its other dependencies are named here.
+readonly NEEDED_BY_TORCH=(filelock fsspec jinja2 networkx setuptools sympy typing-extensions)
 
 # Shared libraries that the wheels link and do not bring, and the Debian packages that have them.
 readonly LIBRARIES=(libibverbs.so.1=libibverbs1 libnuma.so.1=libnuma1 libcurl.so.4=libcurl4 libstdc++.so.6=libstdc++6
-    ${WITH_CUDA:+libmlx5.so.1=ibverbs-providers})
+    libmlx5.so.1=ibverbs-providers)
 
 fingerprint() { cat "$ROOT/pyproject.toml" "$CONSTRAINTS" "${BASH_SOURCE[0]}" | sha256sum | cut -d' ' -f1; }
 
@@ -59,10 +62,24 @@ pip() { "$VENV/bin/python" -m pip --disable-pip-version-check --no-input "$@"; }
 # The index in use may offer the CPU build (a mirror, local files); plain PyPI does not, PyTorch's own index does.
 # To compile all of its modules would take longer than the rest of this step, and most are never imported.
 install_torch() {
-    pip install -q --no-compile "torch==$TORCH+cpu" || pip install -q --no-compile --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu" ||
-        { "$VENV/bin/python" -c "
-import sys, torch
-sys.exit(torch.__version__.split('+')[0] != '$TORCH' or torch.version.cuda is not None)"; }
+    local -a install=(pip install -q --no-compile --no-deps)
+    has_torch || "${install[@]}" "torch==$TORCH+cpu" ||
+        "${install[@]}" --retries 1 --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu" || convert_torch
+}
+
+# Without an import, because PyTorch's own dependencies come in the next step.
+has_torch() {
+    "$VENV/bin/python" -c "
+import importlib.metadata, runpy, sys
+built = runpy.run_path(str(importlib.metadata.distribution('torch').locate_file('torch/version.py')))
+sys.exit(built['__version__'].split('+')[0] != '$TORCH' or built['cuda'] is not None)" 2>/dev/null
+}
+
+# For a host that reaches only PyPI. PyTorch's library for CPU links two small libraries of NVIDIA's there.
+convert_torch() {
+    command -v g++ >/dev/null || install_packages g++
+    pip uninstall -q -y torch &&
+        uv_install --no-deps "torch==$TORCH" "${LINKED_BY_TORCH[@]}" && "$VENV/bin/python" "$ROOT/scripts/torch_without_cuda.py"
 }
 
 # uv, not pip: it takes a quarter of the time, and can leave things out. It knows pip's index only if it is told.
@@ -76,11 +93,10 @@ uv_install() {
 # install_others [--upgrade]
 install_others() {
     local -a versions=(--constraint "$CONSTRAINTS")
-    # Not uv's --upgrade: it would replace PyTorch for CPU, too.
-    if [ "$1" = --upgrade ]; then mapfile -t versions < <(sed -n 's/^\([^#]*\)==.*/--upgrade-package=\1/p' "$CONSTRAINTS"); fi
+    if [ "$1" = --upgrade ]; then versions=(--upgrade); fi
     unpack_prometheus
-    printf '%s; python_version < "3"\n' "${LEFT_OUT[@]}" >"$ROOT/.cache/left-out.txt"
-    uv_install --override "$ROOT/.cache/left-out.txt" "${versions[@]}" -e "${ROOT}[cpu,test,bench]" || return
+    printf '%s; python_version < "3"\n' torch "${LEFT_OUT[@]}" >"$ROOT/.cache/left-out.txt"
+    uv_install --override "$ROOT/.cache/left-out.txt" "${versions[@]}" -e "${ROOT}[cpu,test,bench]" "${NEEDED_BY_TORCH[@]}" || return
     if [ "$1" = --upgrade ]; then "$VENV/bin/python" "$ROOT/scripts/constraints.py" >"$CONSTRAINTS"; fi
 }
 
@@ -101,7 +117,7 @@ import vllm.entrypoints.llm, vllm.v1.engine.core, vllm.v1.worker.$1, vllm.model_
 
 install_for_cpu() {
     step 2 "PyTorch $TORCH for CPU" install_torch ||
-        fail "$EXIT_SETUP" "no CPU build of torch $TORCH to be had" "vLLM for CPU is built against torch $TORCH+cpu" \
+        fail "$EXIT_SETUP" "no CPU build of torch $TORCH to be had" "no index has torch $TORCH+cpu, and PyPI's build could not be converted" \
             "TORCH_INDEX=URL ./dev setup, where URL is an index that has it (tried: $TORCH_INDEX)"
     step 3 "vLLM for CPU, Mooncake, test tools, kvledger" install_others "$1" ||
         fail "$EXIT_SETUP" "kvledger[cpu,test,bench] could not be installed" "see above, or all of it in $LOG" \
@@ -122,8 +138,8 @@ install_for_cuda() {
 set_up() {
     local python=$1 started=$SECONDS
     local -a missing
-    if [ -x "$VENV/bin/python" ] && ! is_python "$VENV/bin/python" "$NEWEST_FOR_SETUP"; then
-        fail "$EXIT_SETUP" "$VENV has $("$VENV/bin/python" --version)" "its packages need Python 3.11 to $NEWEST_FOR_SETUP" \
+    if [ -x "$VENV/bin/python" ] && ! is_python "$VENV/bin/python" "$NEWEST_PYTHON"; then
+        fail "$EXIT_SETUP" "$VENV has $("$VENV/bin/python" --version)" "its packages need Python 3.12 to $NEWEST_PYTHON" \
             "rm -r $VENV, then ./dev setup, which will use $python"
     fi
     mapfile -t missing < <(missing_packages "$python")

@@ -2,7 +2,7 @@
 # Prints the path of a Python that has these packages as pyproject.toml pins them, so that a check of the model need not
 # wait for vLLM. That is .venv's if it has them. Otherwise they are installed once in .cache/NAME-venv.
 # Usage: scripts/small_venv.sh NAME PACKAGE...     (`./dev spec`, `./dev prove` and `./dev trace check`)
-# Needs: Python 3.11 or newer, a package index.
+# Needs: Python 3.12 or newer, a package index.
 set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 

@@ -11,7 +11,7 @@ from conformance.model import manifest
 from scripts import selection
 from scripts.results import Results
 from scripts.runner import Lanes, Runner, Stage
-from scripts.selection import MOONCAKE, ROOT, SEED_VARIABLE, VLLM
+from scripts.selection import MOONCAKE, OLDEST_MOONCAKE, ROOT, SEED_VARIABLE, VLLM
 
 *OLDER, NEWEST = VLLM[1:]
 RESULTS = ROOT / ".cache" / "results"
@@ -21,20 +21,11 @@ LINT = Stage("lint, format, types", ("scripts/lint.sh",))
 PROGRAMS = Stage("programs that tests need", ("scripts/programs.sh",))
 ALL_MODELS = Stage("all but the deep models (TLC)", MODELS)
 ALL_CUDA = Stage("the CUDA code", ("scripts/cuda.sh",), ("--deep",))
-NEWEST_PYTHON = Stage(
-    "the Python of vLLM's image",
-    ("scripts/newest_python.sh", "-q", "--durations=8"),
-    (
-        "--jobs=2",
-        "tests/unit",
-        "tests/integration/test_cli.py",
-        "tests/integration/test_engine_events.py",
-        "tests/integration/test_disk_tier.py",
-        "tests/integration/test_local_store.py",
-        "tests/integration/test_metrics.py",
-        "tests/integration/test_shared_memory.py",
-        "tests/real/e2e/test_restart.py",
-    ),
+OLDEST = ("scripts/oldest.sh", "-q", "--durations=8")
+NEED_THE_OLDEST = (
+    "tests/integration/test_mooncake_releases.py",
+    "tests/integration/test_store_upgrade.py",
+    "tests/tools/test_gpu_check.py",
 )
 IN_VENV = "not gpu and not published and not release"
 ON_NEWEST = "vllm_interface or published or needs_newest_vllm"
@@ -49,12 +40,17 @@ def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
     return pytest(f"vLLM {release}", *choice, marker=marker, jobs=2, using=("--vllm", release))
 
 
-def fleet_on_newest_mooncake(*choice: str) -> Stage:
-    """The stages of the newest vLLM play the same fleet on the Mooncake in .venv."""
-    using = ("--vllm", NEWEST, "--mooncake", MOONCAKE)
-    return Stage(
-        f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, *using), (*choice, "tests/simulated/differential/test_fleets.py")
-    )
+def on_other_mooncakes() -> list[Stage]:
+    """Mooncake's oldest release has no probes, so its fleets behave differently."""
+    fleets = ("--deep", "tests/simulated/differential/test_fleets.py")
+    oldest = f"Python 3.12 and Mooncake {OLDEST_MOONCAKE}"
+    return [
+        pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
+        Stage(f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, "--vllm", NEWEST, "--mooncake", MOONCAKE), fleets),
+        Stage(oldest, OLDEST, ("--jobs=3", "-m", "quick or mooncake_interface")),
+        Stage(f"the tests that need {oldest}", OLDEST, ("--deep", *NEED_THE_OLDEST)),
+        Stage(f"a fleet on {oldest}", (*OLDEST, "--vllm", NEWEST), fleets),
+    ]
 
 
 def quick() -> Lanes:
@@ -91,7 +87,6 @@ def each_change() -> Lanes:
         [
             LINT,
             on_vllm(NEWEST, "--ci"),
-            fleet_on_newest_mooncake("--ci"),
             Stage("the core models (TLC)", (*MODELS, "--ci")),
             Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/real/gpu/test_connector.py",)),
         ],
@@ -119,9 +114,7 @@ def nightly() -> Lanes:
             pytest("the short tests under pauses", "--ci", using=("-p", "tests.support.plugins.pauses")),
             pytest("the long tests", "--long", marker=f"{IN_VENV} and not e2e", jobs=3),
             pytest("real engines", "--long", marker="e2e and not release", jobs=1),
-            pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
-            fleet_on_newest_mooncake("--deep"),
-            NEWEST_PYTHON,
+            *on_other_mooncakes(),
             Stage(f"fleets on Mooncake {MOONCAKE}, 20 minutes", compare(20, "--fleets", "--mooncake", MOONCAKE)),
         ],
         [

@@ -15,7 +15,7 @@ jobs:
   check:
     runs-on: ubuntu-24.04
     container:
-      image: python:3.11-bookworm # the RDMA guest and the browser come from Debian's packages
+      image: python:3.14-bookworm # the RDMA guest and the browser come from Debian's packages
       options: --privileged --init --shm-size 4g # tests make network and mount namespaces
     timeout-minutes: 360
     defaults:

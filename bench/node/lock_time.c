@@ -1,4 +1,4 @@
-// Measures the CPU time for which threads other than the main thread hold the interpreter lock of Python 3.11.
+// Measures the CPU time for which threads other than the main thread hold the interpreter lock.
 // CPython signals one condition when a thread takes the lock, and another when the thread drops it. LD_PRELOAD puts this
 // function in between.
 #define Py_BUILD_CORE
@@ -6,6 +6,7 @@
 #include <dlfcn.h>
 #include <internal/pycore_runtime.h>
 #pragma weak _PyRuntime
+#define GIL _PyRuntime._main_interpreter._gil
 
 long held_ns, takes;  // only the holder of the lock changes these
 static __thread long taken_at;
@@ -23,9 +24,9 @@ int pthread_cond_signal(pthread_cond_t *condition) {
     if (thread_kind == UNKNOWN) thread_kind = gettid() == getpid() ? MAIN : OTHER;
     if (thread_kind == MAIN) return real_signal(condition);
 
-    if (taken_at && condition == &_PyRuntime.ceval.gil.cond) held_ns += cpu_ns() - taken_at;
+    if (taken_at && condition == &GIL.cond) held_ns += cpu_ns() - taken_at;
     int code = real_signal(condition);
-    if (condition == &_PyRuntime.ceval.gil.switch_cond) {
+    if (condition == &GIL.switch_cond) {
         taken_at = cpu_ns();
         takes++;
     }

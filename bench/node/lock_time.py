@@ -3,17 +3,16 @@
 import ctypes
 import shutil
 import subprocess
-import sys
 import sysconfig
 from pathlib import Path
 
-NEEDS = "gcc, and Python 3.11 with its headers"
+NEEDS = "gcc and Python's headers"
 
 
 def build(folder: Path) -> dict[str, str]:
     """The variables for a process that shall measure its lock. Empty if this host lacks what `NEEDS` names."""
     headers = Path(sysconfig.get_path("include"))
-    if sys.version_info[:2] != (3, 11) or not shutil.which("gcc") or not (headers / "Python.h").exists():
+    if not shutil.which("gcc") or not (headers / "Python.h").exists():
         return {}
     source, library = str(Path(__file__).with_suffix(".c")), str(folder / "lock_time.so")
     subprocess.run(["gcc", "-O2", "-shared", "-fPIC", f"-I{headers}", source, "-o", library], check=True, timeout=120)

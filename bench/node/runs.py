@@ -7,7 +7,7 @@ parts:
 - `transfers`: one rank saves and loads, with the eight load threads of a large host and `decline_slow_loads: false`.
   Objects and the limits of batches are shrunk by the same factor. For kvledger's hits, a sleep stands for the time of
   the real bytes. The model's thread calls PyTorch for 2 ms of each step. The time with the interpreter lock is that of
-  all other threads, and measuring it needs gcc and Python 3.11. Two cores overstate the pauses with eight threads.
+  all other threads, and measuring it needs gcc and Python's headers. Two cores overstate the pauses with eight threads.
 - `turns`: a conversation has 25 turns of 1,024 tokens, alongside 16 decoding requests. A token adds 20 µs to its step.
   The eight ranks have two layers and share the scheduler's process, so their work delays the scheduler more than in a
   real engine.

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from scripts.gpu_check.unpack import BUILDS, MANIFEST, NATIVE, ROOT
 from scripts.mooncake_release import add_mlx5
+from scripts.selection import OLDEST_MOONCAKE
 
 LIMIT_BYTES = 64 << 20
 TIMEOUT_S = 600
@@ -62,7 +63,7 @@ def add_project(pack: Path) -> None:
 
 def add_native(pack: Path, python: str, work: Path) -> None:
     """Both builds of Mooncake, and the system libraries that they link."""
-    native, release = work / "native", pinned("mooncake-transfer-engine-non-cuda")
+    native, release = work / "native", OLDEST_MOONCAKE  # no later release has both builds
     libraries = native / "libraries"
     libraries.mkdir(parents=True)
     add_mlx5(libraries, work)

@@ -26,8 +26,7 @@ def unpack(pack: Path, work: Path) -> None:
             sys.exit(f"the pack is for Python {wanted}, and this is {here}; set PYTHON, or use --pack DIR {here}")
         wheels = [pack / name for name in manifest["wheels"]]
         with tarfile.open(pack / NATIVE) as native:
-            native.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-            native.extractall(work)
+            native.extractall(work, filter="data")
         keep_pythons_libraries(work / "libraries")
     for wheel in wheels:
         with zipfile.ZipFile(wheel) as archive:

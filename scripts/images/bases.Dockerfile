@@ -16,6 +16,6 @@ COPY . /checkout
 RUN KVLEDGER_DEV_VENV=/opt/venv PIP_NO_CACHE_DIR=1 UV_NO_CACHE=1 /checkout/dev setup \
     && /opt/venv/bin/pip uninstall -y kvledger mooncake-transfer-engine-non-cuda xxhash \
     && /opt/venv/bin/pip install --no-cache-dir 'nvidia-cuda-runtime==13.*' \
-    && apt-get purge -y libibverbs1 libnuma1 libcurl4 && rm -rf /checkout /var/lib/apt/lists/*
+    && apt-get purge -y ibverbs-providers libibverbs1 libnuma1 libcurl4t64 && rm -rf /checkout /var/lib/apt/lists/*
 ENV PATH=/opt/venv/bin:$PATH
 ENTRYPOINT ["vllm", "serve"]

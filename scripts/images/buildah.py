@@ -88,13 +88,13 @@ class Buildah:
         return subprocess.check_output([*self._command, *arguments], text=True, timeout=TIMEOUT_S)
 
     def _debian(self) -> Path:
-        finished, unfinished = self.folder / "debian", self.folder / "debian.part"
+        finished, unfinished = self.folder / "trixie", self.folder / "trixie.part"
         if not finished.exists():
             if not shutil.which("debootstrap"):
                 _run("apt-get", "update", "-q")
                 _run("apt-get", "install", "-qy", "--no-install-recommends", "debootstrap")
             mirror = filter(None, [caller.debian_mirror()])
-            _run("debootstrap", "--variant=minbase", "--include=ca-certificates", "bookworm", unfinished, *mirror)
+            _run("debootstrap", "--variant=minbase", "--include=ca-certificates", "trixie", unfinished, *mirror)
             unfinished.rename(finished)
         return finished
 

@@ -180,7 +180,7 @@ def test_a_wait_with_a_timeout_ends_under_the_watch_for_hangs():
 
 
 def test_the_watch_for_hangs_reads_no_frames_of_a_running_thread(monkeypatch):
-    """In Python 3.11 that corrupts the heap, once in some thousand steps."""
+    """That was seen to corrupt the heap, once in some thousand steps."""
     monkeypatch.setattr(sys, "_current_frames", frames := Mock(return_value={}))
     assert judged(strangers.of(strangers.JoinsItsThread), RECALL).holds
     frames.assert_not_called()

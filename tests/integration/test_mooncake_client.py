@@ -1,6 +1,7 @@
 """The client against a real Mooncake store on loopback: answers, start-up errors, and an end that cannot crash."""
 
 import ctypes
+import re
 import socket
 import threading
 from collections.abc import Iterator
@@ -293,7 +294,9 @@ def test_a_lost_master_cannot_hold_up_close_or_the_end_of_the_process(tmp_path: 
         ended = python(
             "-c", CONNECT + script, store.master_address, str(given), str(store.info.master_pid), timeout_s=60
         )
-    assert (ended.returncode, ended.stdout.split("\n")[0]) == (0, "in time [-10001]"), ended.stderr
+    # Mooncake's RPC library reports the lost connection on standard output, at any moment.
+    said = re.findall(r"(?:in time|after the call|Mooncake's close).*", ended.stdout)
+    assert (ended.returncode, said[:1]) == (0, ["in time [-10001]"]), ended.stderr
 
 
 # -- starting --------------------------------------------------------------

@@ -4,7 +4,6 @@ Nothing leaves them: they have no way to this machine's own network. Needs root 
 """
 
 import contextlib
-import ctypes
 import os
 import shutil
 import subprocess
@@ -18,7 +17,6 @@ from tests.support.limits import HANG_S
 
 LOCALHOST = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n"
 """As Debian installs it."""
-CLONE_NEWNET = 0x40000000
 
 
 @dataclass(frozen=True)
@@ -47,11 +45,11 @@ class Host:
     def entered(self) -> Iterator[None]:
         """During the block, this thread and the threads that it starts use this host's network, with its 127.0.0.1."""
         with open("/proc/thread-self/ns/net", "rb") as outside, open(f"/run/netns/{self.namespace}", "rb") as inside:
-            _enter_network(inside.fileno())
+            os.setns(inside, os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                _enter_network(outside.fileno())
+                os.setns(outside, os.CLONE_NEWNET)
 
     def await_master(self, address: str) -> None:
         """Wait until a Mooncake master answers there, seen from this host. Raises CalledProcessError after 30 s."""
@@ -86,12 +84,6 @@ while not self_test(client, KeySpace(namespace="await")):  # asks for two second
         sys.exit("no memory at " + sys.argv[1])
 client.close(5)
 """
-
-
-def _enter_network(descriptor: int) -> None:
-    """Python has `os.setns` only from 3.12 on."""
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, CLONE_NEWNET) != 0:
-        raise OSError(ctypes.get_errno(), "setns has failed")
 
 
 def _ip(*arguments: str) -> None:

@@ -24,7 +24,7 @@ NIXL = ("nixl==1.5.1", "nixl-cu12==1.5.1")
 def folder_with(packages: tuple[str, ...]) -> Path:
     """A folder for PYTHONPATH."""
     root = venvs.default_root()
-    folder = root / "+".join(packages).replace("==", "-")
+    folder = root / "+".join((*packages, sys.implementation.cache_tag)).replace("==", "-")
     with venvs.locked(root):
         if not (folder / ".ready").exists():
             if not venvs.pip(

@@ -63,7 +63,7 @@ def test_no_python(tmp_path: Path) -> None:
     for tool in ("bash", "dirname", "env"):
         (tmp_path / tool).symlink_to(f"/usr/bin/{tool}")
     run = dev("demo", "--help", PATH=str(tmp_path), PYTHON="")
-    assert (run.returncode, run.stderr.partition("\n  cause: ")[0]) == (4, "error: no Python 3.11 or newer")
+    assert (run.returncode, run.stderr.partition("\n  cause: ")[0]) == (4, "error: no Python 3.12 or newer")
     assert "\n\nhint: " in run.stderr
 
 
@@ -86,8 +86,9 @@ def with_pythons(
     ("pythons", "variables", "chosen"),
     [
         ({"python3": 12, "python3.13": 13}, {}, "python3"),
-        ({"python3": 14, "python3.14": 14, "python3.13": 13}, {}, "python3.13"),
-        ({"python3": 10, "python3.14": 14, "python3.11": 11}, {}, "python3.11"),
+        ({"python3": 15, "python3.14": 14, "python3.13": 13}, {}, "python3.14"),
+        ({"python3": 12, "python3.14": 14}, {}, "python3.14"),
+        ({"python3": 11, "python3.15": 15, "python3.12": 12}, {}, "python3.12"),
         ({"python3": 14, "own": 12}, {"PYTHON": "own"}, "own"),
         ({"python3": 14, "python3.13": 13}, {"KVLEDGER_DEV_CUDA": "1"}, "python3"),
     ],
@@ -97,13 +98,21 @@ def test_set_up_takes_a_python_for_which_its_packages_exist(tmp_path: Path, pyth
 
 
 @pytest.mark.parametrize(
-    ("pythons", "variables"), [({"python3": 14}, {}), ({"python3": 13, "own": 14}, {"PYTHON": "own"})]
+    ("pythons", "variables"),
+    [({"python3": 15}, {}), ({"python3": 11}, {}), ({"python3": 14, "own": 15}, {"PYTHON": "own"})],
 )
-def test_set_up_says_why_it_cannot_use_python_3_14(tmp_path: Path, pythons, variables) -> None:
+def test_set_up_says_why_it_cannot_use_a_python(tmp_path: Path, pythons, variables) -> None:
     run = with_pythons(tmp_path, pythons, "find_python_for_setup", **variables)
     assert run.returncode == 4
-    assert "no Python 3.11 to 3.13" in run.stderr
-    assert "wheel without CUDA" in run.stderr
+    assert "no Python 3.12 to 3.14" in run.stderr
+    assert "no builds for a later Python" in run.stderr
+
+
+def test_all_files_name_the_same_python() -> None:
+    version = (ROOT / ".python-version").read_text().strip()
+    assert f"NEWEST_PYTHON={version} " in (ROOT / "scripts/lib.sh").read_text()
+    for file in ("Dockerfile", ".github/workflows/ci.yml"):
+        assert re.findall(r"python:([\d.]+)-", (ROOT / file).read_text()) == [version]
 
 
 @pytest.mark.parametrize(

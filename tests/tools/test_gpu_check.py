@@ -133,6 +133,7 @@ def test_a_pack_for_another_python_is_refused(tmp_path):
 
 
 @pytest.mark.deep
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="the pack's Mooncake has no wheel for this Python")
 def test_the_pack_runs_where_only_torch_is_installed(tmp_path):
     version = "{}.{}".format(*sys.version_info)
     packed = script(SCRIPT, "--pack", tmp_path / "pack", version)

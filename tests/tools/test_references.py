@@ -30,7 +30,7 @@ FILE = re.compile(rf"(?<![\w./*-])(?:{'|'.join(FOLDERS)})/[\w./*-]+\.(?:md|py|sh
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 PLACE = re.compile(r"(?<![\w./-])(?:\.\./)*(docs/[\w/-]+\.md(?:#[\w-]+)?)")
 OTHER_SOURCES = ("Dockerfile", "dev", "pyproject.toml", ".ci/run", "deploy/**/*.json")
-TEXT_TOKENS = ("COMMENT", "STRING", "FSTRING_MIDDLE")  # from Python 3.12 on, an f-string is no STRING
+TEXT_TOKENS = ("COMMENT", "STRING", "FSTRING_MIDDLE")  # an f-string is no STRING
 
 
 @functools.cache

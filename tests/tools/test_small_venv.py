@@ -157,7 +157,7 @@ def test_a_host_without_venv_is_told_the_package(clone: Clone) -> None:
 
 def test_a_wrong_python_is_not_silently_replaced(clone: Clone) -> None:
     run = clone.dev("spec", PYTHON="false")
-    assert (run.returncode, run.stderr.splitlines()[0]) == (4, "error: PYTHON=false is no Python 3.11 or newer")
+    assert (run.returncode, run.stderr.splitlines()[0]) == (4, "error: PYTHON=false is no Python 3.12 or newer")
 
 
 def foreign_imports(files: list[Path], folders: tuple[Path, ...] = (ROOT, ROOT / "impl")) -> set[str]:

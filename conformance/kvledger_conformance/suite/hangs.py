@@ -1,7 +1,7 @@
 """A thread that watches the connector's hooks: one that waits for the suite is served, one that never returns is ended.
 
 The thread disturbs a hook only when it must. A regular alarm would restart each wait with a timeout, as ZeroMQ's.
-It never reads the main thread's frames: in Python 3.11 that is not safe while the main thread runs.
+It never reads the main thread's frames: that is not safe while the main thread runs.
 """
 
 import itertools

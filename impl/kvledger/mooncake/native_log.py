@@ -2,7 +2,7 @@
 
 Without MC_LOG_LEVEL it tells of each step: some 30 lines for each client that starts, among them an error that is none ("Local
 segment descriptor not found"). The threshold is a variable of its logging library, which may be changed at any time after
-Mooncake has read its own variables: 0.3.13 does that when it is loaded, 0.3.14 with the first client.
+Mooncake has read its own variables: 0.3.13 does that when it is loaded, later releases with the first client.
 """
 
 import ctypes
@@ -58,7 +58,11 @@ def _threshold(native_class: type) -> ctypes.c_int:
     path = getattr(sys.modules.get(native_class.__module__), "__file__", None) or ""
     try:
         library = ctypes.CDLL(path)
-        library[_READ_VARIABLES]()
+        os.environ[LEVEL] = "ERROR"  # 0.3.15 already logs while it reads its variables
+        try:
+            library[_READ_VARIABLES]()
+        finally:
+            os.environ.pop(LEVEL, None)
         return ctypes.c_int.in_dll(library, _THRESHOLD)
     except (OSError, ValueError, AttributeError) as error:
         logger.debug("kvledger: Mooncake's log stays as it is: %s", error)

@@ -16,7 +16,7 @@ Number = tuple[int, ...]
 
 VLLM: tuple[Number, Number] = (0, 32), (0, 37)
 """The first release that works, and the first that was never tried."""
-MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 15)
+MOONCAKE: tuple[Number, Number] = (0, 3, 13), (0, 3, 16)
 """The first release that works, and the first that was never tried."""
 CRYPTOGRAPHY: Number = (50,)
 """The first release that lets the model's thread run while it encrypts."""

@@ -20,7 +20,7 @@ TIMEOUT_S = 600
 def libraries() -> Path:
     """The folder to put first in LD_LIBRARY_PATH. Builds the libraries if they are missing or outdated."""
     sources = b"".join((HERE / name).read_bytes() for name in ("build.py", "runtime.c", "tensors.cpp"))
-    packages = f"{importlib.metadata.version('torch')} {_package('mooncake')}"
+    packages = f"{importlib.metadata.version('torch')} {_package('torch')} {_package('mooncake')}"
     folder = CACHE / hashlib.sha256(sources + packages.encode()).hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
     with FileLock(folder / "lock", timeout=TIMEOUT_S):
@@ -36,7 +36,9 @@ def _build(folder: Path) -> None:
         return subprocess.check_output(command, cwd=folder, text=True, timeout=TIMEOUT_S)
 
     # The loader wants every function that Mooncake links, also if Mooncake never calls the function.
-    linked = run("nm", "-D", "--undefined-only", *_package("mooncake").rglob("*.so"))
+    # The same holds for a PyTorch that scripts/torch_without_cuda.py has converted.
+    torch = _package("torch")
+    linked = run("nm", "-D", "--undefined-only", *_package("mooncake").rglob("*.so"), *torch.glob("lib/*.so"))
     names = sorted(set(re.findall(r"\bU ((?:cu|cuda|__cuda)[A-Z]\w+)", linked)))
     body = f"simulated_needs_context(); return {NOT_SUPPORTED};"
     others = (f"__attribute__((weak)) int {name}(void) {{ {body} }}\n" for name in names)
@@ -46,7 +48,6 @@ def _build(folder: Path) -> None:
     run("gcc", "-shared", "-fPIC", link, "-o", RUNTIME, HERE / "runtime.c", "others.c")
     (folder / DRIVER).unlink(missing_ok=True)
     (folder / DRIVER).symlink_to(RUNTIME)
-    torch = _package("torch")
     with_torch = (f"-I{torch / 'include'}", f"-L{torch / 'lib'}", "-lc10", "-ltorch_cpu")
     run("g++", "-std=c++20", "-shared", "-fPIC", "-o", TENSORS, HERE / "tensors.cpp", RUNTIME, *with_torch)
 

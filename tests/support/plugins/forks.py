@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 import traceback
+import warnings
 from collections import deque
 from multiprocessing.connection import Connection, Pipe, wait
 
@@ -64,7 +65,9 @@ class Fork:
         self.exit_code: int | None = None
         self.pipe, other_end = Pipe(duplex=False)
         sys.stdout.flush()
-        self._pid = os.fork()
+        # The imports have started native threads, such as those of Mooncake's client for etcd. They are idle here.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            self._pid = os.fork()
         if self._pid == 0:
             try:
                 self.pipe.close()

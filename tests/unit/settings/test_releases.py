@@ -51,8 +51,8 @@ PROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["pro
         *((check_vllm, build, 1) for build in ("0.36.1rc1.dev900+g0123abcde", "0.35.1rc1.dev5", "0.33.1.dev7+cpu")),
         *((check_vllm, build, 1) for build in ("0.36.0rc2", "0.36.0+g0123abcde.d20270105")),
         *((check_vllm, untried, 1) for untried in ("0.37.0rc1", "1.0.0", "dev", "0.1.dev1+g0a1b2c3")),
-        *((check_mooncake, tried, 0) for tried in ("0.3.13", "0.3.13.post1", "0.3.14", "0.3.14.post2", None, "weird")),
-        *((check_mooncake, newer, 1) for newer in ("0.3.15", "0.4.0", "1.0.0rc1")),
+        *((check_mooncake, tried, 0) for tried in ("0.3.13", "0.3.13.post1", "0.3.14", "0.3.15.post2", None, "weird")),
+        *((check_mooncake, newer, 1) for newer in ("0.3.16", "0.4.0", "1.0.0rc1")),
     ],
 )
 def test_an_accepted_release_costs_one_line_if_it_was_never_tried(check, version, warnings, caplog):

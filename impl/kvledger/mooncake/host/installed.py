@@ -32,9 +32,8 @@ _DISTRIBUTIONS = (
 )
 _CUDA_DISTRIBUTIONS = {"12": "mooncake-transfer-engine", "13": "mooncake-transfer-engine-cuda13"}
 NON_CUDA = "mooncake-transfer-engine-non-cuda"
-# The wheels that PyPI has for Python 3.14, as of Mooncake 0.3.14. The others end at this Python.
-_FOR_NEWER_PYTHONS = (*_CUDA_DISTRIBUTIONS.values(), "mooncake-transfer-engine-rocm")
-_LAST_PYTHON_OF_OTHERS = (3, 13)
+# As of Mooncake 0.3.15, PyPI has these flavours up to Python 3.13, and the others up to 3.14.
+_ENDING_AT_3_13 = {"efa", "musa"}
 # Protocols that have wheels of their own; elsewhere Mooncake takes another one, or needs 22 s to say no.
 _FLAVOUR_OF_PROTOCOL = {"efa": "efa", "ascend": "npu", "hip": "rocm", "musa": "musa"}
 # What the wheels link and do not bring, and the Debian packages that have it. Only those for CUDA want libmlx5.
@@ -130,14 +129,19 @@ def master_binary() -> Path:
 
 def has_wheel(distribution: str) -> bool:
     """Whether this Python can install the distribution. A remedy must not name another one."""
-    return sys.version_info[:2] <= _LAST_PYTHON_OF_OTHERS or distribution in _FOR_NEWER_PYTHONS
+    return sys.version_info[:2] <= _last_python(distribution)
+
+
+def _last_python(distribution: str) -> tuple[int, int]:
+    return (3, 13) if _ENDING_AT_3_13 & set(distribution.split("-")) else (3, 14)
 
 
 def _to_install(*distributions: str) -> str:
     """These alternatives for a remedy, with the Python that they need if ours has none of them."""
     if available := [name for name in distributions if has_wheel(name)]:
         return " or ".join(available)
-    python = f"Python {text(_LAST_PYTHON_OF_OTHERS)} (there is no such wheel for Python {text(sys.version_info[:2])})"
+    last = min(map(_last_python, distributions))
+    python = f"Python {text(last)} (there is no such wheel for Python {text(sys.version_info[:2])})"
     return f"{' or '.join(distributions)} in an environment with {python}"
 
 

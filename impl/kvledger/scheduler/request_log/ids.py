@@ -49,7 +49,8 @@ class Ids:
     def of_blocks(self, hashes: Sequence[bytes]) -> NDArray[np.uint64]:
         """One id for each hash in these results of `joined`."""
         words = np.frombuffer(self._block_cipher.update(b"".join(hashes)), "<u8")
-        return words[:: HASH_BYTES // words.itemsize] >> np.uint64(64 - ID_BITS)
+        ids: NDArray[np.uint64] = words[:: HASH_BYTES // words.itemsize] >> np.uint64(64 - ID_BITS)
+        return ids
 
     def of_windows(self, hashes: NDArray[np.uint64]) -> NDArray[np.uint64]:
         plain = hashes.repeat(AES_BYTES // hashes.itemsize).tobytes()

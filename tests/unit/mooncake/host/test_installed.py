@@ -47,7 +47,7 @@ def test_a_mooncake_that_does_not_load_names_what_to_install(error: str, remedy:
     assert remedy in caught.value.remedy
 
 
-@pytest.mark.parametrize("minor", [13, 14])
+@pytest.mark.parametrize("minor", [14, 15])
 @pytest.mark.parametrize("error", ["No module named 'mooncake'", "libcuda.so.1: no file", "libcudart.so.12: no file"])
 def test_a_remedy_names_the_python_that_the_wheel_without_cuda_needs(monkeypatch, error: str, minor: int) -> None:
     def load(_: str) -> Any:
@@ -56,10 +56,10 @@ def test_a_remedy_names_the_python_that_the_wheel_without_cuda_needs(monkeypatch
     monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=(3, minor, 0)))
     with pytest.raises(StoreError, match="non-cuda") as caught:
         import_store(load)
-    assert ("non-cuda in an environment with Python 3.13" in caught.value.remedy) == (minor == 14)
+    assert ("non-cuda in an environment with Python 3.14" in caught.value.remedy) == (minor == 15)
 
 
-@pytest.mark.parametrize(("protocol", "has_wheel"), [("efa", False), ("ascend", False), ("hip", True)])
+@pytest.mark.parametrize(("protocol", "has_wheel"), [("efa", False), ("musa", False), ("ascend", True), ("hip", True)])
 def test_the_remedy_for_a_protocol_exists_on_python_3_14(monkeypatch, protocol: str, has_wheel: bool) -> None:
     monkeypatch.setattr(installed, "sys", SimpleNamespace(version_info=(3, 14, 0)))
     with pytest.raises(ConfigError) as caught:
