@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import mean
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvledger.observe import under_ray
 from kvledger.observe.metrics import INFO, METRICS, Type
@@ -23,7 +23,6 @@ from kvledger.settings.declaration import Group
 from kvledger.settings.loading import _WITHOUT_EFFECT
 
 ROOT = Path(__file__).resolve().parent.parent
-L = TypeVar("L", bound=enum.Enum)
 DOCS = ROOT / "docs"
 RESULTS = ROOT / "bench/results"
 
@@ -362,7 +361,7 @@ def summary_table() -> str:
     return measurements("These figures", ("measurement", *systems), rows)
 
 
-def life_diagram(first: L, table: Mapping[tuple[L, str], L]) -> str:
+def life_diagram[L: enum.Enum](first: L, table: Mapping[tuple[L, str], L]) -> str:
     """A table of lives as a Mermaid state diagram: its steps in the table's order, from `first` to where no step leads on."""
     steps: dict[tuple[L, L], list[str]] = {}
     for (old, action), new in table.items():

@@ -8,7 +8,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from vllm.v1.outputs import KVConnectorOutput
 
@@ -23,8 +23,6 @@ STAGING_TOKENS = 3640
 PCIE_TOKEN_S = 7e-6
 """A copy into that memory, at 20 GB/s."""
 
-T = TypeVar("T")
-
 
 class CopyTimes(NamedTuple):
     """Seconds for each token. Saves run one after the other, and so do loads."""
@@ -33,7 +31,7 @@ class CopyTimes(NamedTuple):
     load_s: float = 0.0
 
 
-class Held(Generic[T]):
+class Held[T]:
     """Messages that wait for their time."""
 
     def __init__(self) -> None:

@@ -5,7 +5,6 @@ A set is known by what it has, a function by its domain and what it gives: neith
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 import z3
 
@@ -54,7 +53,7 @@ class Function:
     at: "Callable[[Value], Value]"
 
 
-Value: TypeAlias = z3.ExprRef | tuple["Value", ...] | Set | Function
+type Value = z3.ExprRef | tuple["Value", ...] | Set | Function
 
 
 class Mismatch(Exception):

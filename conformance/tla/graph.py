@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from conformance.tla import configurations, tlc, value
 
@@ -23,9 +23,6 @@ _NODE = re.compile(rf'(-?\d+) \[label="({_TEXT})"(?:,tooltip="{_TEXT}")?(,style 
 _EDGE = re.compile(r'(-?\d+) -> (-?\d+) \[label="(\w+)(?:\(.*\))?"(?:,\w+="\w+")*\];?')
 """TLC 1.8 adds a tooltip to a state, and the arguments to an action."""
 _LAYOUT = re.compile(r'(?:strict digraph|subgraph) \w+ \{|node \[.*\]|nodesep=.*|color="white";|\{rank = same;.*\}|\}|')
-
-
-Node = TypeVar("Node")
 
 
 class GraphError(RuntimeError):
@@ -110,7 +107,7 @@ def load(name: str, text: str, names: dict[str, str] | None = None) -> Graph:
     return graph
 
 
-def reached(start: Iterable[Node], after: Callable[[Node], Iterable[Node]]) -> list[Node]:
+def reached[Node](start: Iterable[Node], after: Callable[[Node], Iterable[Node]]) -> list[Node]:
     """Everything that can be reached, the nearest first."""
     found = dict.fromkeys(start)
     todo = deque(found)

@@ -21,11 +21,9 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvledger.secret import Secret
-
-T = TypeVar("T")
 
 UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED, HIDDEN = 0, 1, 2, 3, 4, 5
 """The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
@@ -206,7 +204,7 @@ def _hidden(secret: Secret, space_name: str, names: list[bytes], *, marked: bool
     return [hidden + name[-1:] for hidden, name in zip(hashes, names, strict=True)]
 
 
-def by_form(blocks: Iterable[T], forms: Iterable[Form]) -> dict[Form, list[T]]:
+def by_form[T](blocks: Iterable[T], forms: Iterable[Form]) -> dict[Form, list[T]]:
     """Groups names or positions by their form. `forms` has one entry for each block."""
     groups: dict[Form, list[T]] = {}
     for block, form in zip(blocks, forms, strict=True):

@@ -24,7 +24,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, ParamSpec
+from typing import Any
 
 from kvledger import __version__
 from kvledger.cli import disk_check, hidden, master_flags, masters, stored
@@ -104,14 +104,13 @@ class Finding:
 
 
 Findings = Iterator[Finding]
-P = ParamSpec("P")
 
 
 def _wrong(text: str) -> Finding:
     return Finding(False, text)
 
 
-def _check(function: Callable[P, Findings | None]) -> Callable[P, Findings]:
+def _check[**P](function: Callable[P, Findings | None]) -> Callable[P, Findings]:
     """A KvledgerError ends the check, and is its last finding. A check that can only refuse yields nothing."""
 
     @functools.wraps(function)

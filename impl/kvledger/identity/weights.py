@@ -14,15 +14,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from kvledger.identity.digest_cache import DigestCache
 from kvledger.runtime.clock import running_time
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-R = TypeVar("R")
 
 SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf", ".tensors", ".ckpt", ".npz")
 
@@ -135,7 +132,7 @@ def _digest(files: Sequence[Path], *, whole: bool) -> str:
     return digest.hexdigest()[:32]
 
 
-def in_parallel(read: Callable[[T], R], sizes: Mapping[T, int]) -> dict[T, R]:
+def in_parallel[T, R](read: Callable[[T], R], sizes: Mapping[T, int]) -> dict[T, R]:
     """Reads all items on several threads, and logs the progress. `sizes` has the bytes of each item.
 
     No item waits in the pool, because a process whose start has failed would read all such items before it could exit.

@@ -5,7 +5,7 @@ import os
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvledger.runtime.clock import wait_running
 
@@ -16,12 +16,8 @@ START_TIMEOUT_S = 30.0
 """Longest wait for `prepare` at start; a thread that takes longer is down until it has come back."""
 LOWEST_PRIORITY = 19
 
-Work = TypeVar("Work")
-"""What a thread takes and runs: a job, or batches of several."""
-T = TypeVar("T")
 
-
-def call_in_thread(name: str, call: Callable[[], T]) -> Future[T]:
+def call_in_thread[T](name: str, call: Callable[[], T]) -> Future[T]:
     """Unlike the thread of an executor, this thread does not keep the process from ending."""
     answer: Future[T] = Future()
 
@@ -43,7 +39,7 @@ class LateError(TimeoutError):
         self.answer = answer
 
 
-def call_within(name: str, call: Callable[[], T], limit_s: float, advances: Callable[[], bool] = lambda: False) -> T:
+def call_within[T](name: str, call: Callable[[], T], limit_s: float, advances: Callable[[], bool] = lambda: False) -> T:
     """What `call` returns or raises, or LateError. The limit begins anew while the call `advances`.
 
     The limit is in running time. `advances` is asked after each half of it.
@@ -60,7 +56,7 @@ def call_within(name: str, call: Callable[[], T], limit_s: float, advances: Call
     return answer.result()
 
 
-class WorkerThread(Generic[Work]):
+class WorkerThread[Work]:
     """Takes work from `take` and runs it, until it is stopped. Logs and metrics call it a lane.
 
     While it is down it is not `alive`, and nothing may be queued for it.

@@ -4,15 +4,12 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.faults import Contained
 
-Work = TypeVar("Work")
 
-
-class WorkQueue(Generic[Work]):
+class WorkQueue[Work]:
     """Thread-safe. Each round gives `run` the oldest work, and more work until the sizes add up to `round_size`.
 
     `run` may hang in a call to a tier. So the oldest work above the size `limit` is dropped, and `close` does not wait.

@@ -6,11 +6,8 @@ only when a stretch comes or goes.
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 STRETCH = 64
-
-T = TypeVar("T")
 
 
 class KeptBlocks:
@@ -39,7 +36,7 @@ def _stretches(names: Sequence[bytes]) -> Iterator[tuple[bytes, ...]]:
     return (tuple(names[first : first + STRETCH]) for first in range(0, len(names), STRETCH))
 
 
-def _count_down(counts: Counter[T], item: T) -> int:
+def _count_down[T](counts: Counter[T], item: T) -> int:
     """Returns the new count."""
     left = counts.pop(item) - 1
     if left:

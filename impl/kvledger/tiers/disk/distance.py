@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from kvledger.runtime import place
 from kvledger.runtime.clock import running_time
@@ -32,9 +32,6 @@ MOST_IN_FLIGHT = 32
 """More threads would mostly wait for Python's interpreter lock."""
 IDLE_S = 60.0
 """A thread ends after so long without work."""
-
-Item = TypeVar("Item")
-Answer = TypeVar("Answer")
 
 
 def round_trip_s(directory: Path, tries: int) -> float:
@@ -115,7 +112,7 @@ class Distance:
             return MOST_IN_FLIGHT
         return max(self._paces[kind].in_flight, self._paces[Call.NAME].in_flight)
 
-    def each(
+    def each[Item, Answer](
         self,
         call: Callable[[Item], Answer],
         items: Sequence[Item],
@@ -143,7 +140,7 @@ class Distance:
     def _wants_time(self, kind: Call) -> bool:
         return not self._is_networked and running_time() >= self._paces[kind].measured_at + MEASURE_EVERY_S
 
-    def timed(self, call: Callable[[], Answer], kind: Call, size: int, calls: int = 1) -> Answer:
+    def timed[Answer](self, call: Callable[[], Answer], kind: Call, size: int, calls: int = 1) -> Answer:
         """The answer of `call`, which makes so many `calls`. A fast answer without content proves little: the file was absent."""
         begun, cpu_s = running_time(), time.thread_time()
         answer = call()
@@ -161,7 +158,7 @@ class Distance:
         return answer
 
 
-class _Calls(Generic[Item, Answer]):
+class _Calls[Item, Answer]:
     """Each thread that joins takes the next item. The caller works, too, so it never waits for a free thread."""
 
     def __init__(self, call: Callable[[Item], Answer], items: Sequence[Item]) -> None:

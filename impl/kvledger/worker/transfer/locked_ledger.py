@@ -2,16 +2,13 @@
 
 import threading
 from collections.abc import Callable, Collection
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 from kvledger.protocol import Job, Kind, RankLedger, Result
 from kvledger.runtime.clock import running_time
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _locked(method: Callable[Concatenate[RankLedger, P], T]) -> Callable[Concatenate["LockedRankLedger", P], T]:
+def _locked[**P, T](method: Callable[Concatenate[RankLedger, P], T]) -> Callable[Concatenate["LockedRankLedger", P], T]:
     """A method that only adds the lock. It calls the ledger's method by name, so that an override counts."""
 
     def call(self: "LockedRankLedger", /, *args: P.args, **kwargs: P.kwargs) -> T:
