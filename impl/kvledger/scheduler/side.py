@@ -154,7 +154,7 @@ class SchedulerSide:
         self._state_gauge = cache_state.StateGauge()
         self.early_loads = EarlyLoads(engine)
         self._replication_check = ReplicationCheck(plan, keys.group_of)
-        asked = None if lookups is None else RequestLookups(context, lookups)
+        asked = None if lookups is None else RequestLookups(context, lookups, store.prefetch_blocks)
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
         self._upkeep = Upkeep(context, store, lookups, self._most_saved, saves_prompts=may_save and not decoded_only)

@@ -4,6 +4,7 @@ The scheduler side calls only `hits.Hits` for each request. A lookup passes thes
 
 - `hits.py` answers vLLM's question "how many tokens can you load?".
 - `request_lookups.py` starts one lookup for each waiting request, and keeps the answer until vLLM admits the request.
+- `look_ahead.py` chooses the requests of a long queue whose lookups start early.
 - `service.py` is the thread of the lookups. It puts the questions of many lookups into one call.
 - `memory.py` asks the store, and `below.py` asks the tiers for what the store's memory lacks.
 - `recent.py` lets the lookups of a burst share their answers.

@@ -108,6 +108,8 @@ class HitState:
     load_in_flight: LoadInFlight | None = None
     order: tuple[int, float] = (0, 0.0)
     """The request's place in vLLM's queue. The lowest value comes first."""
+    is_beyond_reach: bool = False
+    """Whether its lookup must wait until the request has moved up in the queue (`look_ahead.py`)."""
     yields_since: Moment | None = None
     """When the request began to wait for an earlier request's load."""
     passed_by: int = 0

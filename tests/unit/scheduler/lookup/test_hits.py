@@ -76,7 +76,7 @@ class Engine:
             **shared, meter=self.meter, engine=glue.Engine(glue.Facts(has_prefix_cache=shares_loads))
         )
         context.observer.token_time = SimpleNamespace(seconds=0.01)
-        self.lookups, self.groups = RequestLookups(context, self.service), len(plan.groups)
+        self.lookups, self.groups = RequestLookups(context, self.service, budget), len(plan.groups)
         self.hits = Hits(context, self.lookups if asks else None, lambda *told: self.forgotten.append(told), budget)
 
     def match(self, request: Request, local: int = 0) -> tuple[int | None, bool]:
