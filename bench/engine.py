@@ -18,6 +18,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput
 
+from bench import simulated_kv
 from bench.connectors import CONNECTORS, extra_config
 from bench.gpu import Timetable, sleep_until
 from bench.harness import IN_TREE, KVLEDGER, RAW
@@ -74,10 +75,20 @@ class Step(NamedTuple):
 
 def kv_memory(shape: compat.Shape, *, blocks_first: bool = False) -> torch.Tensor:
     """All layers in one allocation, as vLLM makes them. The first index is the layer, whatever the order in memory."""
-    block = (*([shape.heads] if shape.heads else []), shape.block_size, 2 * shape.cell_floats)
+    block = (*([shape.heads] if shape.heads else []), shape.block_size, 2 * shape.head_size)
     if blocks_first:
-        return torch.ones(shape.num_blocks, len(shape.layers), *block).transpose(0, 1)
-    return torch.ones(len(shape.layers), shape.num_blocks, *block)
+        return simulated_kv.memory((shape.num_blocks, len(shape.layers), *block), shape.dtype).transpose(0, 1)
+    return simulated_kv.memory((len(shape.layers), shape.num_blocks, *block), shape.dtype)
+
+
+def grouped_memory(shape: compat.Shape) -> list[torch.Tensor]:
+    """One head in each layer. As in vLLM, the layers of different cache groups share their memory."""
+    places = shape.places_of(0)
+    size = 1 + max(places.values()), shape.num_blocks, 1, shape.slots, shape.cell_floats
+    cells = simulated_kv.memory(size, torch.int64)
+    return [
+        compat.layer_view(cells[at], state=shape.is_state(layer), dtype=shape.dtype) for layer, at in places.items()
+    ]
 
 
 def _nothing(*_arguments: object) -> None:

@@ -112,6 +112,7 @@ def fill(side: str, scale: Scale, together: int, forward_s: float = FORWARD_S) -
         max_num_batched_tokens=8192,
         layers=tuple(f"layer{i}" for i in range(LAYERS)),
         cell_floats=CELL_FLOATS,
+        bf16=True,
     )
     stored: set[str] = set()
     outcome = Outcome()

@@ -150,7 +150,7 @@ def shape_of(block_bytes: int, **sizes: int) -> compat.Shape:
     heads = max(1, HEADS * block_bytes // BLOCK_BYTES[0])
     floats = block_bytes // (LAYERS * heads * BLOCK * 2 * torch.float32.itemsize)
     shape = compat.Shape(
-        block_size=BLOCK, layers=tuple(f"layer{i}" for i in range(LAYERS)), heads=heads, cell_floats=floats
+        block_size=BLOCK, layers=tuple(f"layer{i}" for i in range(LAYERS)), heads=heads, cell_floats=floats, bf16=True
     )
     return replace(shape, **cast("Any", sizes))
 

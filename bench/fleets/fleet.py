@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from bench.engine import grouped_memory
 from bench.fleets.traffic import LONGEST, Ask
 from bench.simulated.clock import Clock
 from bench.simulated.engine import SimulatedEngine, Times
@@ -53,6 +54,7 @@ class FleetSetup:
             max_num_batched_tokens=8192,
             layers=("layer0",),
             cell_floats=1024 * TOKEN_KIB[self.model] // SHRINK // (2 * torch.float32.itemsize),
+            bf16=True,
             depth=2,
         )
 
@@ -111,15 +113,10 @@ def running_fleet(side: str, setup: FleetSetup, *, evicts_as: str | None = None)
     with simulated_store(evicts_as or side, (setup.store_gib << 30) // SHRINK) as store:
         settings = store.settings_for(side)
         engines = [
-            SimulatedEngine(side, setup.shape, TIMES, Clock(), _memory, **settings) for _ in range(setup.engines)
+            SimulatedEngine(side, setup.shape, TIMES, Clock(), grouped_memory, **settings) for _ in range(setup.engines)
         ]
         try:
             yield Fleet(store, engines)
         finally:
             with ThreadPoolExecutor(setup.engines) as pool:  # Mooncake needs a second to close each client
                 list(pool.map(SimulatedEngine.close, engines))
-
-
-def _memory(shape: compat.Shape) -> list[torch.Tensor]:
-    cells = torch.ones(shape.num_blocks, 1, shape.block_size, shape.cell_floats, dtype=torch.int64)
-    return [compat.layer_view(cells, state=False)]

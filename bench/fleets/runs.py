@@ -5,8 +5,9 @@ master have their defaults, and both get the same requests for each of five seed
 prompts, so a single seed can differ by several points in either direction.
 
 - Sizes. Token counts are real, and a block has 16 tokens. Objects and the store are 256 times smaller than with the
-  named model, so Mooncake rounds the objects up by the same share. Each engine's local prefix cache holds 65,536
-  tokens.
+  named model, so Mooncake rounds the objects up by the same share. The exception is a packed object of Llama 3.1 8B. The
+  real one barely fits into 11/16 of its plain size, and the shrunk one takes 12/16, because its header does not shrink.
+  Each engine's local prefix cache holds 65,536 tokens.
 - Times. A step takes 20 ms, plus 0.1 ms for each token. A save takes 0.07 ms for each token, and a load 0.03 ms, with
   either connector. With Qwen3-8B, that is 2.1 and 5 GB/s.
 - Second questions. Documents of 2,000 to 5,000 tokens arrive at random for 100 s. Three in ten get a second question,

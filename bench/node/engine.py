@@ -5,7 +5,6 @@ import random
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any
 from unittest import mock
@@ -14,7 +13,7 @@ import torch
 from vllm.v1.request import RequestStatus
 
 from bench.connectors import new_cluster, on_store
-from bench.engine import BenchEngine, Step, kv_memory
+from bench.engine import BenchEngine, Step, grouped_memory
 from bench.gpu import Event
 from bench.harness import IN_TREE, KVLEDGER
 from bench.node.models import Model
@@ -55,16 +54,15 @@ def shape_of(model: Model, *, ranks: int, block: int, longest: int, cached: int)
         max_num_seqs=256,
         max_num_batched_tokens=STEP_TOKENS,
         depth=2,
+        bf16=True,
     )
 
 
 def _memory(shape: compat.Shape) -> list[torch.Tensor]:
-    """As in vLLM, the layers of different cache groups share their memory."""
-    groups = len(shape.groups)
-    memory = kv_memory(replace(shape, heads=1, layers=shape.layers[::groups]))
-    memory.zero_()  # nothing is computed, and ranks that are copies pass their comparison only with zeros then
-    layers = range(len(shape.layers))
-    return [compat.layer_view(memory[index // groups], state=shape.is_state(index)) for index in layers]
+    layers = grouped_memory(shape)
+    if shape.copies(0) > 1:  # nothing is computed, and ranks that are copies pass their comparison only with zeros then
+        return [layer.zero_() for layer in layers]
+    return layers
 
 
 class Node(BenchEngine):

@@ -39,8 +39,8 @@ class Size(NamedTuple):
 
 _NARROW = {
     "num_hidden_layers": 2,
-    "num_attention_heads": 1,
-    "num_key_value_heads": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
     "max_position_embeddings": 140_000,
 }
 SIZES = {"long": Size(131_072, 64, 8192, _NARROW), "short": Size(2048, 32, 512, {})}

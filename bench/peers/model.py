@@ -1,14 +1,17 @@
-"""A model with random weights. It has the KV of Llama 3.1 8B for each token, but computes very little."""
+"""A model with random weights. It has as much bf16 KV for each token as Llama 3.1 8B, but computes very little."""
 
 import json
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from safetensors.numpy import save_file
+import torch
+from safetensors.torch import save_file
 
-LAYERS, HEADS, HEAD_SIZE, HIDDEN, VOCABULARY = 16, 8, 128, 64, 512
-TOKEN_BYTES = LAYERS * 2 * HEADS * HEAD_SIZE * np.dtype("float32").itemsize
+from bench.simulated_kv import HEAD_SIZE, KEY_SCALE, channel_scales
+
+LAYERS, HEADS, HIDDEN, VOCABULARY = 16, 16, 64, 512
+TOKEN_BYTES = LAYERS * 2 * HEADS * HEAD_SIZE * torch.bfloat16.itemsize
 CONFIG: dict[str, Any] = {
     "architectures": ["LlamaForCausalLM"],
     "model_type": "llama",
@@ -43,7 +46,10 @@ def write_model(folder: Path, **changes: int) -> None:
     weights = {}
     for name, shape in shapes.items():
         values = np.ones(shape) if name.endswith("norm") else random.normal(0, 0.1, shape)
-        weights[f"{name}.weight"] = values.astype("float32")
+        if name.endswith(("k_proj", "v_proj")):  # so that the KV packs as a real model's does
+            scales = channel_scales() * (1 if name.endswith("k_proj") else 1 / KEY_SCALE)
+            values *= np.resize(scales.numpy(), width)[:, None]
+        weights[f"{name}.weight"] = torch.from_numpy(values).to(torch.bfloat16)
     folder.mkdir()
     save_file(weights, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps(config))

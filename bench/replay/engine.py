@@ -7,8 +7,7 @@ from typing import Any
 
 import torch
 
-from bench import real_kv
-from bench.engine import BOUND_S, BenchEngine, kv_memory
+from bench.engine import BOUND_S, BenchEngine, grouped_memory, kv_memory
 from bench.replay.arrival import BLOCK_TOKENS, Arrival
 from bench.replay.models import Model
 from kvledger_conformance.engine import compat
@@ -16,14 +15,12 @@ from kvledger_conformance.engine import compat
 BLOCK = 16
 SHRINK = BLOCK_TOKENS // BLOCK
 """Every number of tokens is divided by this, so that a block of the trace is a block of vLLM's default size."""
-LAYERS, HEADS, REAL_BLOCK_BYTES = 32, 8, 2 << 20
-"""Llama 3.1 8B in bfloat16."""
+LAYERS, HEADS, REAL_BLOCK_BYTES = 32, 4, 2 << 20
+"""Llama 3.1 8B in bfloat16, with half of its heads: a shrunk head needs 512 bytes in each layer to be packed."""
 POOL_BLOCKS = 1024
 """Of an engine's own cache, unless a prompt needs more. They stand for 524,288 tokens."""
 STEP_TOKENS = 8192 // SHRINK
 FORWARD_S = 0.010
-SCALED_CELL = 62
-"""A block of one layer then has 7,936 bytes, and its file fits into two pages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +36,8 @@ class Layout:
     def fields(self) -> dict[str, Any]:
         """For `compat.Shape`."""
         cell_floats = self.block_bytes // (LAYERS * HEADS * BLOCK * 2 * torch.float32.itemsize)
-        return {"layers": tuple(f"layer{i}" for i in range(LAYERS)), "heads": HEADS, "cell_floats": cell_floats}
+        layers = tuple(f"layer{i}" for i in range(LAYERS))
+        return {"layers": layers, "heads": HEADS, "cell_floats": cell_floats, "bf16": True}
 
     def memory(self, shape: compat.Shape) -> Any:
         return kv_memory(shape, blocks_first=self.blocks_first)
@@ -60,12 +58,8 @@ class Scaled:
     """The KV memory of a model's proportions: one layer of full attention, and as many other layers as a prompt's end weighs."""
 
     model: Model
-    real_kv: bool = False
-    """Whether the blocks hold the KV of a real model, as compression needs."""
     equal_groups: bool = False
     """One layer in each cache group, which is slow. The in-tree connector stores each block at the size of the largest group."""
-    object_bytes = 8 * SCALED_CELL * BLOCK + 64
-    """A block of full attention, with room for a checksum."""
     step_tokens = 8 * STEP_TOKENS
     """Long steps make a replay faster. They change hits only with write-back, which must then save further ahead."""
     real_steps: bool = False
@@ -81,15 +75,15 @@ class Scaled:
         windows = [window] * others
         if self.equal_groups:  # a window that is a few tokens shorter has the same blocks
             windows = [window - i if model.window else _LoneState(compat.STATE) for i in range(others)]
-        return {"layers": layers, "cell_floats": SCALED_CELL, "windows": (None, *windows) if others else ()}
+        return {
+            "layers": layers,
+            "cell_floats": model.block_bytes // (BLOCK * 2 * torch.float32.itemsize),
+            "bf16": model.bf16,
+            "windows": (None, *windows) if others else (),
+        }
 
     def memory(self, shape: compat.Shape) -> Any:
-        places = shape.places_of(0)
-        size = 1 + max(places.values()), shape.num_blocks, 1, shape.slots, shape.cell_floats
-        cells = torch.ones(size, dtype=torch.int64)
-        if self.real_kv:
-            real_kv.fill(cells)
-        return [compat.layer_view(cells[place], state=shape.is_state(layer)) for layer, place in places.items()]
+        return grouped_memory(shape)
 
 
 @dataclass(slots=True)

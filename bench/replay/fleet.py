@@ -20,9 +20,9 @@ from bench.simulated.engine import SimulatedEngine, Times
 from bench.simulated.store import SimulatedStore, simulated_store
 from harness.progress import Progress, child_main
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
-from kvledger.tiers.disk.usage import OWN_BYTES, PAGE
+from kvledger.tiers.disk.usage import OWN_BYTES, cost
 
-MEMORY_BESIDE_FOLDER = 256 << 20
+BLOCKS_BESIDE_FOLDER = 32_768
 TIMES = Times(step_s=0.0, token_s=0.002 / BLOCK)
 """Each computed block takes 2 ms."""
 PROGRESS_S = 30.0
@@ -37,7 +37,8 @@ class Case:
     blocks: int
     engines: int
     folder: bool = False
-    compression: bool = False
+    compression: str | None = None
+    """kvledger's setting, if it shall not have its default."""
     write_back: bool = False
     warm_up: float = 0.0
     """The hits of this share of the requests do not count."""
@@ -49,13 +50,13 @@ def replay(
 ) -> Tally:
     """`targets` has the number of each request's engine. `show` hears how many requests are done."""
     writes_back = case.write_back and not MODELS[case.model].end_mib
-    layout = Scaled(
-        MODELS[case.model], real_kv=case.compression, equal_groups=case.side == IN_TREE, real_steps=writes_back
-    )
-    memory_bytes = MEMORY_BESIDE_FOLDER if case.folder else max(SMALLEST_SEGMENT, case.blocks * layout.object_bytes)
+    layout = Scaled(MODELS[case.model], equal_groups=case.side == IN_TREE, real_steps=writes_back)
+    memory_blocks = BLOCKS_BESIDE_FOLDER if case.folder else case.blocks
+    memory_bytes = max(SMALLEST_SEGMENT, memory_blocks * layout.model.block_bytes)
     check_segment(memory_bytes, source="the replay; choose smaller --sizes")
     with ExitStack() as stack:
         store = stack.enter_context(simulated_store(case.side, memory_bytes))
+        stack.enter_context(mock.patch("kvledger.tiers.disk.usage.PAGE", 1))  # real files lose nothing to whole pages
         clock = store.clock
         settings = store.settings_for(case.side) | _settings(
             case, stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
@@ -116,10 +117,10 @@ def _settings(case: Case, folder: str) -> dict[str, Any]:
         settings["record_dir"] = case.record_dir
     if case.write_back:
         settings["write_policy"] = "write_back"
-    if case.compression:
-        settings["compression"] = "zstd"
+    if case.compression and case.side == KVLEDGER:
+        settings["compression"] = case.compression
     if case.folder:
-        settings |= {"disk_dir": folder, "disk_size": OWN_BYTES + case.blocks * 2 * PAGE}
+        settings |= {"disk_dir": folder, "disk_size": OWN_BYTES + case.blocks * cost(MODELS[case.model].block_bytes)}
     return settings
 
 

@@ -12,8 +12,9 @@ store, and a slow machine may favour kvledger by some tenths of a point.
   also waits for kvledger's removal of old states.
 - Copies take no simulated time. kvledger has `decline_slow_loads: false`, because it would measure their real time. The
   in-tree connector never declines a hit.
-- Token counts are divided by 32. A block has 8 KiB, and a state is larger in the model's proportion. With compression,
-  blocks hold a real model's KV.
+- Token counts are divided by 32. A block has 20 KiB, so that Mooncake rounds it up by the same share as a real block.
+  Beside a recurrent state it has 8.5 KiB, and the state is larger in the model's proportion.
+- Attention's KV is bf16, and packs as real KV does. States and the FP8 KV of Nemotron 3 do not pack.
 - A step stands for 65,536 tokens, which makes a replay faster. Write-back must save a few steps ahead, so it gets
   vLLM's usual 8,192 tokens, with the same cache. Its copies are real, and pin their blocks for two steps. A model with
   recurrent state writes through under either policy, so any difference there is noise.
@@ -107,7 +108,7 @@ def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
             if "write_back" in parts:
                 yield Run(gib, WRITE_BACK, replace(case, write_back=True))
             if "compression" in parts and not model.end_mib:  # no real states are at hand
-                yield Run(gib, "kvledger, compressed", replace(case, compression=True))
+                yield Run(gib, "kvledger, compressed", replace(case, compression="zstd"))
 
 
 def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dict[str, Any]]:

@@ -77,7 +77,7 @@ def test_a_lease_ends_in_the_time_of_the_trace(side, pause_s, leased):
     first, *new = range(800), range(1000, 1700), range(2000, 2700), range(3000, 3700)
     arrivals = [Arrival(0, first, 0), Arrival(2, first, 0)]
     arrivals += [Arrival(3 + pause_s + turn, blocks, 0) for turn, blocks in enumerate([*new, first, new[-1]])]
-    case = fleet.Case(side=side, model="llama", blocks=2200, engines=2)
+    case = fleet.Case(side=side, model="llama", blocks=2400, engines=2, compression="off")
     tally = fleet.replay(case, arrivals, "0100001")
     assert (tally.hits, tally.failed_blocks) == (800 + leased + 700, 0)
 

@@ -108,6 +108,8 @@ class Shape:
     layers: tuple[str, ...] = LAYERS
     cell_floats: int = 1
     """A token of a layer takes two times as many floats: its keys and its values."""
+    bf16: bool = False
+    """Whether attention has two bf16 numbers in the place of each float32. For benchmarks, whose cells hold no oracle's values."""
     heads: int = 0
     """KV heads of the model, divided among the ranks of a stage; 0: each has one of its own. With more ranks than heads,
     neighbouring ranks hold copies of one head. A recurrent state is never copied: each rank has its own share."""
@@ -170,6 +172,16 @@ class Shape:
             letter_tokens=letter,
             tail_padding=letter - self.block_size,
         )
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Of attention's KV. A recurrent state is always float32."""
+        return torch.bfloat16 if self.bf16 else torch.float32
+
+    @property
+    def head_size(self) -> int:
+        """Numbers of one key."""
+        return 2 * self.cell_floats if self.bf16 else self.cell_floats
 
     @property
     def letter(self) -> int:
@@ -266,13 +278,13 @@ def _model_file(shape: Shape) -> dict[str, Any]:
     elif shape.heads:  # nothing here depends on the ranks, so that engines of several sizes serve one model
         model["num_attention_heads"] = max(QUERY_HEADS, shape.heads, shape.window_heads)
         model["num_key_value_heads"] = shape.heads
-        model["head_dim"] = shape.cell_floats
+        model["head_dim"] = shape.head_size
     else:
         model["num_attention_heads"] = model["num_key_value_heads"] = max(2, shape.tp // shape.copies(0))
     if shape.window_heads:
         model["swa_num_key_value_heads"] = shape.window_heads  # the key of MiMo-V2
     if shape.latent:
-        model["kv_lora_rank"] = 2 * shape.cell_floats
+        model["kv_lora_rank"] = 2 * shape.head_size
     return model
 
 
@@ -296,7 +308,7 @@ def _base_config(shape: Shape) -> VllmConfig:
             speculative_config=draft if shape.draft else None,
             load_format="dummy",
             skip_tokenizer_init=True,
-            dtype="float32",
+            dtype=shape.dtype,
             block_size=32,
             max_model_len=shape.max_model_len,
             enforce_eager=True,
@@ -375,7 +387,7 @@ def make_config(
 
 def make_group(names: list[str], window: int | None, *, latent: bool = False, **cell: Any) -> Any:
     """A cache group. Up to 0.34 the class of its spec says what it is; from 0.35 on its manager does."""
-    floats = 2 * cell["block_size"] * cell["num_kv_heads"] * cell["head_size"]
+    floats = 2 * cell["block_size"] * cell["num_kv_heads"] * cell["head_size"] * cell["dtype"].itemsize // 4
     state = {"shapes": ((floats,),), "dtypes": (torch.float32,), "block_size": cell["block_size"]}
     if latent:  # one vector in place of keys and values
         cell |= {"head_size": 2 * cell["head_size"], "max_tp_shards": 1, "cache_dtype_str": "auto"}
@@ -416,8 +428,8 @@ def make_cache_config(shape: Shape, rank: int = 0) -> KVCacheConfig:
     cell: dict[str, Any] = {
         "block_size": shape.slots,
         "num_kv_heads": shape.rank_heads,
-        "head_size": shape.cell_floats,
-        "dtype": torch.float32,
+        "head_size": shape.head_size,
+        "dtype": shape.dtype,
     }
     made = KVCacheConfig(
         num_blocks=shape.num_blocks,
@@ -481,11 +493,11 @@ def _cache_tensors(shape: Shape, rank: int) -> list[Any]:
     ]
 
 
-def layer_view(cells: torch.Tensor, *, state: bool) -> torch.Tensor:
+def layer_view(cells: torch.Tensor, *, state: bool, dtype: torch.dtype = torch.float32) -> torch.Tensor:
     """A layer's memory as vLLM hands it to a connector: (blocks, heads, tokens, content), and bytes for a state."""
     if not ONE_ALLOCATION:
         return cells.flatten(1)
-    return cells.view(torch.int8).view(len(cells), 1, 1, -1) if state else cells.view(torch.float32)
+    return cells.view(torch.int8).view(len(cells), 1, 1, -1) if state else cells.view(dtype)
 
 
 def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
