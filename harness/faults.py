@@ -173,8 +173,8 @@ class FaultyStore(ForwardingClient):
     def remove_unused(self, keys: list[str]) -> list[int]:
         return self._run("remove", self._inner.remove_unused, keys)
 
-    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
-        return self._inner.remove_by_prefix(prefix, force=force)
+    def remove_by_prefix(self, prefix: str, *further: str, force: bool = False) -> int:
+        return sum(self._inner.remove_by_prefix(one, force=force) for one in (prefix, *further))
 
     def health(self) -> int:
         return self._inner.health()

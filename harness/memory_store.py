@@ -70,9 +70,9 @@ class MemoryStore(StoreClient):
     def remove_unused(self, keys: list[str]) -> list[int]:
         return self.remove(keys)
 
-    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
+    def remove_by_prefix(self, prefix: str, *further: str, force: bool = False) -> int:
         del force
-        return len(self.remove([key for key in self.objects if key.startswith(prefix)]))
+        return len(self.remove([key for key in self.objects if key.startswith((prefix, *further))]))
 
     def register(self, ptr: int, size: int) -> None:
         self.registered[ptr] = size

@@ -234,8 +234,10 @@ def a_demoted_object_stays_while_there_is_room(start):
 def a_clear_takes_exactly_its_prefix(start):
     similar = [A.replace("a_", "ab"), A.replace("a_", "A_"), A.replace(".*", "x"), A.replace("@ns@", "@ns2@")]
     tier = start({key: content(key) for key in [A, B, *similar]})
+    prefixes = ("kvl0@absent@", SPACE.prefix(), A)
+    assert tier.keys(prefixes) == {A, B}
     with tier.clearing():
-        assert tier.clear(SPACE.prefix()) == 2
+        assert tier.clear(*prefixes) == 2
     assert sorted(entry[:2] for entry in tier.entries()) == sorted((key, 100) for key in similar)
 
 
@@ -366,9 +368,9 @@ class DropsEmptyObjects(Database):
 
 
 class ClearsByPattern(Database):
-    def clear(self, prefix):
+    def clear(self, *prefixes):
         with self._transaction() as database:
-            return database.execute("DELETE FROM objects WHERE key LIKE ?", [f"{prefix}%"]).rowcount
+            return database.executemany("DELETE FROM objects WHERE key LIKE ? || '%'", zip(prefixes)).rowcount
 
 
 class ClaimsALock(Database):

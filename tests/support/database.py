@@ -55,9 +55,9 @@ class Database(Tier):
         with self._transaction() as database:
             return [Entry(*row) for row in database.execute("SELECT key, length(data) FROM objects")]
 
-    def clear(self, prefix: str) -> int:
+    def clear(self, *prefixes: str) -> int:
         with self._transaction() as database:
-            return database.execute("DELETE FROM objects WHERE instr(key, ?) = 1", [prefix]).rowcount
+            return database.executemany("DELETE FROM objects WHERE instr(key, ?) = 1", zip(prefixes)).rowcount
 
 
 @contextlib.contextmanager

@@ -17,8 +17,8 @@ from kvledger.errors import StoreError
 from kvledger.keys import tag_in
 from kvledger.local_store import known_disk_tiers
 from kvledger.local_store.attachment import show_local_store
-from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe.store_size import capacities
 from kvledger.runtime.times import LEASE_S
 from kvledger.settings.config import Settings
@@ -114,13 +114,13 @@ def _prefixes(namespace: str, tags: Sequence[str], storage: Storage) -> tuple[st
     return stored.key_prefixes(namespace, [*tags, ""] if has_tenants else tags)
 
 
-def _clear_listed(client: StoreClient, prefixes: Sequence[str], count: int, choices: Choices) -> int:
+def _clear_listed(client: MooncakeClient, prefixes: Sequence[str], count: int, choices: Choices) -> int:
     return stored.remove_until(
         client, prefixes, lambda removed: removed >= count, choices.timeout_s, force=choices.force
     )
 
 
-def _clear_unlisted(client: StoreClient, prefixes: Sequence[str], listing: masters.Listing, choices: Choices) -> int:
+def _clear_unlisted(client: MooncakeClient, prefixes: Sequence[str], listing: masters.Listing, choices: Choices) -> int:
     """Nobody can tell what is left, unless the tenant has nothing at all. So this goes on until a lease has run out."""
     timeout_s = min(choices.timeout_s, LEASE_S + stored.CLEAR_PAUSE_S)
     return stored.remove_until(client, prefixes, lambda _: listing.is_blind and not listing.unlisted(), timeout_s)
@@ -158,10 +158,15 @@ def _listed(
     failures: list[StoreError],
 ) -> set[str]:
     """The namespace's keys in all stores and disk tiers."""
-    files.scan()
-    spaces, _ = stored.by_namespace(set(files.sizes).union(*(listing.keys for listing in listings)), tags)
+
+    def spaces_with(prefixes: tuple[str, ...]) -> dict[str, stored.Namespace]:
+        in_memory = (key for listing in listings for key in listing.keys if key.startswith(prefixes))
+        return stored.by_namespace(files.keys(prefixes).union(in_memory), tags)[0]
+
+    spaces = spaces_with(stored.key_prefixes(namespace, tags))  # to parse the other namespaces' keys can take minutes
     if namespace not in spaces:
         masters.end_if_failed(failures)
+        spaces = spaces_with(("",))
         raise typer.BadParameter(f"no namespace {namespace!r}; there are: {', '.join(sorted(spaces)) or 'none'}")
     return {*spaces[namespace].keys, *spaces[namespace].notes}
 

@@ -146,20 +146,19 @@ def key_prefixes(namespace: str, tags: Iterable[str]) -> tuple[str, ...]:
     return tuple(f"{start}@{namespace}{tag}@r" for tag in dict.fromkeys(tags) for start in FORMATS)
 
 
-def remove(client: StoreClient, prefixes: Iterable[str], *, force: bool) -> int:
+def remove(client: MooncakeClient, prefixes: Sequence[str], *, force: bool) -> int:
     """Remove the objects whose keys begin so, with `force` also those that have a lease. Returns how many were removed.
 
     Raises:
         StoreError: the store refuses.
     """
-    counts = [client.remove_by_prefix(prefix, force=force) for prefix in prefixes]
-    if min(counts) < 0:
-        raise StoreError("remove_by_regex", min(counts), "see the master's log")
-    return sum(counts)
+    if (count := client.remove_by_prefix(*prefixes, force=force)) < 0:
+        raise StoreError("remove_by_regex", count, "see the master's log")
+    return count
 
 
 def remove_until(
-    client: StoreClient,
+    client: MooncakeClient,
     prefixes: Sequence[str],
     is_done: Callable[[int], bool],
     timeout_s: float,

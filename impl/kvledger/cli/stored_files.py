@@ -123,6 +123,18 @@ class Files:
             with _told(tier):
                 self.sizes.update((entry.key, entry.size) for entry in tier.entries())
 
+    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
+        """The keys that begin so. That is much faster than `scan`."""
+        found: set[str] = set()
+        for disk in self.disk_tiers:
+            with _told(disk):
+                old = (stored.key for _, stored in migration.old_objects(disk.root, self._tenant_id))
+                found.update(key for key in old if key.startswith(prefixes))
+        for tier in self.tiers:
+            with _told(tier):
+                found |= tier.keys(prefixes)
+        return found
+
     def is_broken(self, key: str) -> bool:
         """Whether a file of this object cannot be read, or is cut off. A file that has gone since the scan is not broken."""
         try:
@@ -164,7 +176,7 @@ class Files:
                 ):  # a bucket names its objects' tenant, so tenantless keys there are the tenant's own
                     in_buckets = key_prefixes(namespace, [*self._tags, ""])
                     removed += migration.remove_old_objects(tier.root, in_buckets, self._tenant_id)
-                removed += sum(tier.clear(prefix) for prefix in prefixes)
+                removed += tier.clear(*prefixes)
         return removed
 
     def staying(self, namespace: str) -> dict[str, set[str]]:
@@ -174,7 +186,7 @@ class Files:
         for tier in self.tiers:
             if tier not in self.writable:
                 with _told(tier):
-                    if keys := {entry.key for entry in tier.entries() if entry.key.startswith(prefixes)}:
+                    if keys := tier.keys(prefixes):
                         found[tier.place] = keys
         return found
 

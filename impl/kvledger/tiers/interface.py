@@ -114,6 +114,10 @@ class Tier(abc.ABC):
     def entries(self) -> Iterable[Entry]:
         raise NotImplementedError
 
+    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
+        """The keys that begin with one of the prefixes."""
+        return {entry.key for entry in self.entries() if entry.key.startswith(prefixes)}
+
     def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
         """Like `has_each`, and notes a use at each time. The times may be endless."""
         return self.has_each(keys)
@@ -128,8 +132,8 @@ class Tier(abc.ABC):
     def tidy(self) -> None:
         """Do periodic housekeeping. The ranks call this after each round of their background work on the tier."""
 
-    def clear(self, prefix: str) -> int:
-        """Remove the objects whose keys begin with `prefix`, and return their number."""
+    def clear(self, *prefixes: str) -> int:
+        """Remove the objects whose keys begin with one of the prefixes, and return their number."""
         raise NotImplementedError
 
     def clearing(self) -> AbstractContextManager[bool]:

@@ -272,14 +272,25 @@ class DiskTier(Tier):
 
     def entries(self) -> Iterator[Entry]:
         """All objects. This looks at every file."""
-        prefixes: dict[str, str] = {}
-        for subfolder in range(SUBFOLDERS):
-            for file in layout.files_in(self._top, subfolder):
+        for files in self._files_with(("",)):
+            for key, file in files:
                 try:
                     facts = file.stat(follow_symlinks=False)
                 except FileNotFoundError:  # another process has just deleted the file
                     continue
-                yield Entry(layout.key_of(file.name, self._top, prefixes), facts.st_size, facts.st_mtime)
+                yield Entry(key, facts.st_size, facts.st_mtime)
+
+    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
+        """This reads only the directories."""
+        return {key for files in self._files_with(prefixes) for key, _ in files}
+
+    def _files_with(self, prefixes: tuple[str, ...]) -> Iterator[list[tuple[str, os.DirEntry[str]]]]:
+        """For each subfolder, the key and the file of each object whose key begins so."""
+        texts: dict[str, str] = {}
+        for subfolder in range(SUBFOLDERS):
+            files = layout.files_in(self._top, subfolder)
+            keys = (layout.key_of(file.name, self._top, texts) for file in files)
+            yield [(key, file) for key, file in zip(keys, files, strict=True) if key.startswith(prefixes)]
 
     # -- writing ---------------------------------------------------------------
 
@@ -400,13 +411,11 @@ class DiskTier(Tier):
         self._limit.release([(layout.subfolder_of(key), size)])
         return True
 
-    def clear(self, prefix: str) -> int:
-        """Remove the objects whose keys begin with `prefix`, and return their number. Call this within `clearing`."""
-        prefixes: dict[str, str] = {}
+    def clear(self, *prefixes: str) -> int:
+        """Call this within `clearing`."""
         removed = 0
-        for subfolder in range(SUBFOLDERS):
-            files = layout.files_in(self._top, subfolder)
-            paths = [file.path for file in files if layout.key_of(file.name, self._top, prefixes).startswith(prefix)]
+        for subfolder, files in enumerate(self._files_with(prefixes)):
+            paths = [file.path for _, file in files]
             self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
             if paths:
                 self._limit.correct([subfolder])
