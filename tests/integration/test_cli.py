@@ -25,7 +25,7 @@ from kvledger.cli.stored import by_namespace
 from kvledger.keys import KeySpace
 from kvledger.local_store.attachment import show_local_store
 from kvledger.local_store.socket_server import FIRST_ENGINE_S
-from kvledger.mooncake.host import addresses
+from kvledger.mooncake.host import addresses, memory
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.plugin import NAME
@@ -41,6 +41,8 @@ def kvledger(monkeypatch):
     """Run a sub-command in this environment, which has no settings of its own."""
     for name in [n for n in os.environ if n.startswith(("KVLEDGER_", "MOONCAKE_"))]:
         monkeypatch.delenv(name)
+    # The findings must not depend on the host's load. This is too little for the default segment, so no test can need that.
+    monkeypatch.setattr(memory, "memory_available", lambda: 1 << 30)
 
     def run(*arguments: str, config: str | None = None, **environment: str) -> Result:
         given = [] if config is None else ["--kv-transfer-config", config]
@@ -100,6 +102,7 @@ def test_a_check_tests_a_store_without_memory_with_the_memory_that_the_engine_wo
     assert [found.well for found in round_trip(load_settings({"master_server_address": bare_master}, {}))] == [True]
 
 
+SMALL_RANK = {"master_server_address": "127.0.0.1:1", "global_segment_size": "64MiB"}
 BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
     "no JSON": ("{'kv_connector': 1}", {}, "not valid JSON"),
     "the in-tree connector": (config(kv_connector="MooncakeStoreConnector"), {}, f"did you mean '{NAME}'"),
@@ -121,9 +124,9 @@ BROKEN: dict[str, tuple[str, dict[str, str], str]] = {
         config({"master_server_address": "127.0.0.1:1", "global_segment_size": "1000TiB"}), {}, "global_segment_size",
     ),
     "a wheel without the protocol": (
-        config({"master_server_address": "127.0.0.1:1", "protocol": "ascend"}), {}, "is built without it",
+        config(SMALL_RANK | {"protocol": "ascend"}), {}, "is built without it",
     ),
-    "no RDMA device": (config({"master_server_address": "127.0.0.1:1", "protocol": "rdma"}), {}, "/dev/infiniband"),
+    "no RDMA device": (config(SMALL_RANK | {"protocol": "rdma"}), {}, "/dev/infiniband"),
     "a child that is the in-tree connector": (multi("NixlConnector", "MooncakeStoreConnector"), {}, "'MooncakeStoreConnector' in"),
     "children without kvledger": (multi("MooncakeConnector"), {}, f'add {{"kv_connector": "{NAME}"'),
     "a connector for prefill and decode": (config({"num_workers": 2}, kv_connector="MooncakeConnector"), {}, "MultiConnector"),
@@ -144,7 +147,7 @@ def test_the_doctor_finds(kvledger, name):
 
 def test_the_doctor_finds_an_address_that_nobody_else_reaches(kvledger, monkeypatch):
     monkeypatch.setattr(addresses, "_way", lambda *_: ("this host", "another host"))
-    found = kvledger("doctor", config=config({"master_server_address": "127.0.0.1:1", "local_hostname": "127.0.0.1"}))
+    found = kvledger("doctor", config=config(SMALL_RANK | {"local_hostname": "127.0.0.1"}))
     assert found.exit_code == 1
     assert "wrong kvledger setting local_hostname" in found.output
 
