@@ -11,11 +11,13 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from typing import Any
 
+from kvledger.mooncake.host.memory import memory_available, readable
 from scripts.results import Results
 from scripts.selection import ROOT
 
 STAGE_LIMIT_S = 6 * 3600
 PROGRESS_EVERY_S = 30.0
+MEMORY_EVERY_S = 1.0
 MOST_SECOND_RUNS = 10
 """More failures in one stage are no chance."""
 TESTS_FAILED = 1
@@ -52,6 +54,7 @@ class Runner:
         self._began = time.monotonic() - set_up_s
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._interrupted = threading.Event()
+        self._least_memory = memory_available(), "at the start"
 
     def run(self, lanes: Lanes) -> bool:
         """Run all stages, also after a failure. Returns whether all have passed."""
@@ -65,10 +68,12 @@ class Runner:
         with ThreadPoolExecutor(len(lanes)) as pool:
             futures = [pool.submit(self._run_lane, lane) for lane in lanes]
             try:
-                while wait(futures, PROGRESS_EVERY_S).not_done:
-                    counts = {name: len(self._results.tests(name)) for name in list(self._running)}
-                    running = [f"{name} ({count:,} tests so far)" if count else name for name, count in counts.items()]
-                    self._say(f"running: {'; '.join(running)}")
+                said = time.monotonic()
+                while wait(futures, MEMORY_EVERY_S).not_done:
+                    self._watch_memory()
+                    if time.monotonic() - said >= PROGRESS_EVERY_S:
+                        said = time.monotonic()
+                        self._say(f"running: {self._progress()}")
             except KeyboardInterrupt:
                 self._interrupted.set()
                 for process in list(self._running.values()):
@@ -76,6 +81,16 @@ class Runner:
                 raise
         for future in futures:
             future.result()
+
+    def _progress(self) -> str:
+        counts = {name: len(self._results.tests(name)) for name in list(self._running)}
+        return "; ".join(f"{name} ({count:,} tests so far)" if count else name for name, count in counts.items())
+
+    def _watch_memory(self) -> None:
+        """A store refuses to start if memory is short, so the summary says how short it got, and when."""
+        if (available := memory_available()) < self._least_memory[0]:
+            when = minutes(time.monotonic() - self._began)
+            self._least_memory = available, f"at {when}, during: {'; '.join(list(self._running))}"
 
     def _run_lane(self, lane: Sequence[Stage]) -> None:
         for stage in lane:
@@ -137,6 +152,8 @@ class Runner:
         print("", *lines, sep="\n")
         for name, wall, cpu, verdict in rows:
             print(f"{name:42} {wall:>7} {cpu:>7}  {verdict}")
+        least, when = self._least_memory
+        print(f"least available memory: {readable(least)}, {when}")
         print(f"outcomes and durations: {self._results.path}")
         return passed
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from scripts import stages
+from scripts import runner, stages
 from scripts.results import Results
 from scripts.runner import MOST_SECOND_RUNS, Runner, Stage
 from scripts.selection import ROOT, SEED_VARIABLE
@@ -66,6 +66,21 @@ def test_a_flaky_test_passes_in_a_new_process_and_the_summary_shows_both_outcome
     summary = project.output.partition(f"-- the first failure of {IT}")[2]
     assert "AssertionError: by chance" in summary
     assert f"FLAKY {IT} (tests): failed, second run passed" in summary
+
+
+def test_the_summary_names_the_stage_that_left_the_least_memory(project, monkeypatch):
+    taken, seen = project.root / "taken", project.root / "seen"
+
+    def available():
+        if seen.exists() or not taken.exists():
+            return 8 << 30
+        seen.touch()
+        return 1 << 30
+
+    monkeypatch.setattr(runner, "memory_available", available)
+    project.write("test_a.py", "def test_it(): pass")
+    assert project.run(Stage("greedy", ("sh", "-c", f"touch {taken}; until [ -e {seen} ]; do sleep 0.1; done")))
+    assert re.search(r"least available memory: 1 GiB, at \d+:\d\d, during: greedy\n", project.output)
 
 
 @pytest.mark.parametrize("second", ["assert False", "pytest.skip()"])
