@@ -94,7 +94,11 @@ def set_up(
         folder.served_by("")
     try:
         with quiet_start(module.MooncakeDistributedStore), private_if_loopback(hostname):
-            native = module.MooncakeDistributedStore()
+            native = (
+                _with_weak_references(module.MooncakeDistributedStore)()
+                if claims
+                else module.MooncakeDistributedStore()
+            )
             if folder is not None:
                 extra |= {"enable_ssd_offload": True, "ssd_offload_path": str(folder.path)}
                 if claims:  # Mooncake may write there as long as the handle exists, also after `close`
@@ -123,6 +127,11 @@ def set_up(
         close_handle(native, "set-up")
         raise StoreError("health_check", health, f"no master is found through {master}; start one, or correct it")
     return Handle(module, native, folder)
+
+
+def _with_weak_references(native_class: type) -> Any:
+    """The class of Mooncake 0.3.15 allows no weak references, but a subclass does."""
+    return native_class if native_class.__weakrefoffset__ else type(native_class.__name__, (native_class,), {})
 
 
 def close_handle(native: Any, name: str) -> None:
