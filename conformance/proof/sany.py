@@ -1,6 +1,7 @@
 """A module as SANY (the parser in TLC's jar) reads it: its XML, turned into `syntax`."""
 
 import subprocess
+import tempfile
 import xml.etree.ElementTree as ET
 from pathlib import Path
 
@@ -24,10 +25,12 @@ def read(module: Path) -> Module:
     """
     command = [java.java(), "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", str(java.jar())]
     folders = [word for folder in tlc.FOLDERS for word in ("-I", str(folder))]
-    done = subprocess.run(
-        [*command, "tla2sany.xml.XMLExporter", "-o", *folders, module.name],
-        cwd=module.parent, capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
-    )  # fmt: skip
+    # SANY unpacks the standard modules under fixed names, so two runs must not share a temporary folder.
+    with tempfile.TemporaryDirectory(prefix="sany-") as scratch:
+        done = subprocess.run(
+            [*command, f"-Djava.io.tmpdir={scratch}", "tla2sany.xml.XMLExporter", "-o", *folders, module.name],
+            cwd=module.parent, capture_output=True, text=True, timeout=TIMEOUT_S, check=False,
+        )  # fmt: skip
     if not done.stdout.startswith("<?xml"):
         raise ParseError(f"SANY does not accept {module.name}:\n{done.stdout}{done.stderr}")
     return _Reader(done.stdout).read()
