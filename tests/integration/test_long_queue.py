@@ -75,6 +75,19 @@ def test_vllm_does_not_go_through_the_whole_queue_while_the_store_is_slow(engine
 
 
 @pytest.mark.usefixtures("short_reach")
+def test_the_lookups_of_a_step_do_not_wait_for_those_of_the_requests_that_move_up(engines):
+    engine = engines(max_num_seqs=3, **PATIENT)
+    batch = add_batch(engine, 10 * REACH)
+    hits = engine.connector.scheduler_side._hits
+    hits.new_step()
+    for request in batch[:3]:
+        assert engine.connector.get_num_new_matched_tokens(request, 0) == (0, False)
+    assert len(with_lookup(engine)) == REACH
+    hits.new_step()
+    assert len(with_lookup(engine)) == REACH + 3
+
+
+@pytest.mark.usefixtures("short_reach")
 def test_a_late_urgent_request_has_its_lookup_before_its_turn(engines):
     engine = engines(max_num_seqs=1, policy="priority", **PATIENT)
     occupy(engine)
