@@ -54,6 +54,8 @@ erasure code dir = {libraries}/ceph/erasure-code
 plugin dir = {libraries}/ceph
 osd pool default size = 1
 osd pool default pg autoscale mode = off
+# The lease must outlast each freeze. A read that meets an expired lease is parked, and a single OSD never wakes it.
+osd pool default read lease ratio = 100
 paxos propose interval = 0.05
 """
 
