@@ -632,6 +632,10 @@ class Ledger:
         known = self._selection.known.among(hashes)
         return [h for h in hashes if h in known]
 
+    def is_storing(self, name: bytes) -> bool:
+        """Whether an open store job writes this hash."""
+        return name in self._selection.storing
+
     @property
     def known_agings(self) -> int:
         """How often the set of known hashes has aged. A hash is forgotten if it ages twice without a renewal."""

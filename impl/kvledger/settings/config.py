@@ -435,8 +435,9 @@ class Settings:
     lookup_wait_s: float = setting(
         0.01,
         config_values.seconds(may_be_0=True),
-        "How long the scheduler waits for lookups in each step. A lookup that takes longer delays its request by a "
-        "step. Raise it if lookups usually take slightly longer than this.",
+        "How long the scheduler waits for lookups in each step, or up to five times as long while the GPU is busy "
+        "with a long step. A lookup that takes longer delays its request by a step. Raise it if lookups usually take "
+        "slightly longer than this.",
         group=Group.LOADS,
         hits=Hits.KEPT,
     )

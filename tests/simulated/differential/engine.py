@@ -40,10 +40,6 @@ class Served:
     """When the last whole block of its prompt became free. A save may pin that block beyond `ended_s`."""
     pinned_at_eviction: int = 0
     """If vLLM has evicted a block of its prompt before `released_s`: the tokens of all blocks that were pinned then."""
-    asked_s: float | None = None
-    """When kvledger last began a lookup while vLLM asked for its hit."""
-    pinned_at_lookup: int = 0
-    """The tokens of all blocks that were pinned at `asked_s`."""
     own_hit: int = 0
     store_hit: int = 0
     saved: int = 0
@@ -99,21 +95,6 @@ class Engine(SimulatedEngine):
         self.writes_back = setup.writes_back and side == KVLEDGER
         settings = {"write_policy": "write_back"} if self.writes_back else {}
         super().__init__(side, setup.shape, setup.times, Clock(), _memory, **settings)
-        self.on_lookup = _ignore
-        if side == KVLEDGER:
-            self._watch_lookups(self.connector.scheduler_side._lookups.counters)
-
-    def _watch_lookups(self, counters):
-        match = self.connector.get_num_new_matched_tokens
-
-        def match_and_tell(request, own_hit):
-            asked = counters.asked
-            answer = match(request, own_hit)
-            if counters.asked > asked:
-                self.on_lookup(request)
-            return answer
-
-        self.connector.get_num_new_matched_tokens = match_and_tell
 
     def _make_core(self, make_scheduler, workers):
         """As at a real start, kvledger finds the core, and so hears of resets and reads the weights."""
@@ -143,7 +124,7 @@ class Engine(SimulatedEngine):
             self.forget()
             self._forgets = workload.store == FORGETFUL and self.side != RAW
             outcome = _Play(self, workload, prompts).run()
-            self.on_step = self.on_lookup = _ignore
+            self.on_step = _ignore
             self.run()
             self._check_pool()
             self._forgets = False
@@ -221,7 +202,6 @@ class _Play:
         self._places = itertools.count()
         self._written_back = set()
         engine.on_step = self._scheduled
-        engine.on_lookup = self._note_lookup
 
     @property
     def _now_s(self):
@@ -268,12 +248,6 @@ class _Play:
                 served.store_hit = new.num_computed_tokens - served.own_hit
         if self._engine.writes_back:
             self._count_write_backs(output.kv_connector_metadata.plan.jobs)
-
-    def _note_lookup(self, request):
-        _, _, served = self._open[request.request_id]
-        if served.admitted_s is None:
-            served.asked_s = self._now_s
-            served.pinned_at_lookup = self._pinned_blocks * self._engine.shape.block_size
 
     def _note_time(self, begins_s, ends_s):
         steps = self._outcome.steps

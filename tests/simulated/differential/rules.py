@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from tests.simulated.differential.engine import Outcome
-from tests.simulated.differential.workloads import COLD, FORGETFUL, WARM, WINDOWS, Setup, Workload
+from tests.simulated.differential.workloads import COLD, FORGETFUL, WARM, Setup, Workload
 
 HIT_WAIT_S, LOOKUP_WAIT_S = 0.3, 0.01
 """The documented defaults. They are not imported, so that a longer default is a finding."""
@@ -15,8 +15,6 @@ HANDICAPS = (0.98, 0.96, 0.94, 0.92, 0.9)
 SWAP = "two requests swap places in the order of eviction"
 PINNED_END = "a prompt loses earlier blocks while its end is pinned"
 CROWDED = "hits fill the cache to its last block"
-OLD_MISS = "a slow lookup misses a save that is under way"
-RACE = "a race between priorities reverses two prompts of a document"
 LATE_SAVE = "write-back saves whole prompts just before their requests end"
 """The known losses. Each has a strict expected failure in `test_differential.py`."""
 MOST_EXTRA_PREEMPTIONS = 2
@@ -189,37 +187,7 @@ class Comparison:
         )
 
     def _hits(self):
-        known = {OLD_MISS: self._excused_hits(self._old_miss_tokens), RACE: self._excused_hits(self._reversed_tokens)}
-        return self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._hits_slack, known)
-
-    def _excused_hits(self, most_with):
-        """The tokens that requests hit only with the in-tree connector.
-
-        `most_with` limits each loss, by the request and another request of the same document.
-        """
-        asks, excused = self.workload.asks, 0
-        for number in self._patient:
-            ours, theirs = self.ours.requests[number], self.in_tree.requests[number]
-            lost = theirs.own_hit + theirs.store_hit - ours.own_hit - ours.store_hit
-            others = [other for other in self._patient if asks[other].document == asks[number].document]
-            most = max((most_with(number, other) for other in others if other != number), default=0)
-            excused += min(max(lost, 0), most)
-        return excused
-
-    def _old_miss_tokens(self, number, other):
-        """The tokens that were pinned at a request's last slow lookup, if the other request was being saved then."""
-        served, saving = self.ours.requests[number], self.ours.requests[other]
-        if self.setup.lookup_s <= LOOKUP_WAIT_S or served.asked_s is None:
-            return 0
-        return served.pinned_at_lookup if saving.admitted_s < served.asked_s < saving.released_s else 0
-
-    def _reversed_tokens(self, number, other):
-        """The tokens of a shorter prompt that a more urgent request has passed. Only a hybrid model loses by that."""
-        ask, passed = self.workload.asks[number], self.workload.asks[other]
-        ours, theirs = self.ours.requests, self.in_tree.requests
-        is_reversed = ours[number].place < ours[other].place and theirs[other].place < theirs[number].place
-        is_race = is_reversed and ask.priority < passed.priority
-        return passed.shared if is_race and passed.shared < ask.shared and WINDOWS[self.setup.model] else 0
+        return self._against("in-tree", self.in_tree, "hit tokens", self._misses, self._hits_slack)
 
     def _idle(self):
         copies_s = self.ours.written_through * self.setup.block * self.setup.copies.save_s

@@ -12,7 +12,7 @@ from bench.simulated.link import STAGING_TOKENS
 from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.simulated.differential import search
 from tests.simulated.differential.engine import running_store
-from tests.simulated.differential.rules import CROWDED, LATE_SAVE, OLD_MISS, PINNED_END, RACE, SWAP
+from tests.simulated.differential.rules import CROWDED, LATE_SAVE, PINNED_END, SWAP
 from tests.simulated.differential.workloads import COLD, FORGETFUL, INSTANT, RESET, USUAL, WARM, Ask, Setup, Workload
 from tests.support.releases import since
 
@@ -43,8 +43,6 @@ KNOWN_LOSSES = {
     "pinned end": Case(PINNED_END, ["own cache"], 821103751, [2], has_instant_copies=True),
     "recomputation": Case(PINNED_END, ["first token", "own cache"], 101, [1]),
     "crowded": Case(CROWDED, ["preemptions"], 879941012, [5], has_instant_copies=True),
-    "old miss": Case(OLD_MISS, ["hit tokens"], 95494484, [3, 4]),  # workload 3 shows kvledger that the store is slow
-    "race": Case(RACE, ["hit tokens"], 95494441, [2]),
     "late save": Case(LATE_SAVE, ["idle GPU"], 95494570, [0], writes_back=True),
 }
 
@@ -76,6 +74,18 @@ def test_a_failed_reset_is_a_finding_although_it_fails_with_the_in_tree_connecto
     assert (one.ours.call_succeeded, one.in_tree.call_succeeded) == (True, False)
     one.ours.call_succeeded = False
     assert [(loss.rule, loss.is_finding) for loss in one.losses()] == [("call", True)]
+
+
+@pytest.mark.parametrize(
+    ("seed", "numbers"),
+    [
+        pytest.param(95494484, [3, 4], id="a save is under way"),  # workload 3 shows kvledger that the store is slow
+        pytest.param(95494441, [2], id="urgent requests follow"),
+    ],
+)
+def test_a_slow_lookup_loses_no_hit(store, seed, numbers):
+    setup, workloads = search.draw(seed)
+    assert search.compare(setup, [workloads[number] for number in numbers], store)[-1].losses() == []
 
 
 @pytest.fixture(scope="module")
@@ -136,31 +146,6 @@ def delay_a_request_before_the_recomputation(comparison):
     comparison.ours.requests[0].first_token_s += 1.5
 
 
-def look_up_quickly(comparison):
-    comparison.setup = replace(comparison.setup, lookup_s=0.002)
-
-
-def look_up_after_the_save(comparison):
-    comparison.ours.requests[3].asked_s = comparison.ours.requests[1].released_s
-
-
-def lose_the_own_hit_too(comparison):
-    comparison.ours.requests[3].own_hit = 0
-
-
-def give_all_the_same_priority(comparison):
-    asks = tuple(ask._replace(priority=0) for ask in comparison.workload.asks)
-    comparison.workload = replace(comparison.workload, asks=asks)
-
-
-def use_full_attention(comparison):
-    comparison.setup = replace(comparison.setup, model="full attention")
-
-
-def lose_another_hit(comparison):
-    comparison.ours.requests[6].own_hit = 0
-
-
 def write_nothing_through(comparison):
     comparison.ours.written_through = 0
 
@@ -179,12 +164,6 @@ def idle_after_the_release_too(comparison):
         ("recomputation", delay_a_request_before_the_recomputation),
         ("crowded", preempt_more),
         ("crowded", preempt_beside_pins),
-        ("old miss", look_up_quickly),
-        ("old miss", look_up_after_the_save),
-        ("old miss", lose_the_own_hit_too),
-        ("race", give_all_the_same_priority),
-        ("race", use_full_attention),
-        ("race", lose_another_hit),
         ("late save", write_nothing_through),
         ("late save", idle_after_the_release_too),
     ],

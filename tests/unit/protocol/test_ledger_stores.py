@@ -311,6 +311,14 @@ def test_only_stored_hashes_are_known():
     assert ledger.known_among(HASHES[1:]) == [HASHES[1]]
 
 
+def test_a_hash_is_being_stored_until_its_job_ends():
+    ledger = make_ledger("r")
+    job = store(ledger, "r", 1)
+    assert [ledger.is_storing(name) for name in HASHES[:2]] == [True, False]
+    settle(ledger, done(job))
+    assert not ledger.is_storing(HASHES[0])
+
+
 @pytest.mark.parametrize("lost", range(3))
 def test_a_lost_block_is_found_in_any_stretch_of_known_blocks(monkeypatch, lost):
     monkeypatch.setattr(selection, "STRETCH", 2)

@@ -94,7 +94,7 @@ class Overtaking:
         """The request begins to load `tokens` tokens, which should take `expected_s`."""
         now = self._clock()
         due = Moment(now + max(0.0, expected_s), self._step)
-        self._loading[state] = _Hit(due, tokens_to_compute, tier, now + self._compute_s(tokens))
+        self._loading[state] = _Hit(due, tokens_to_compute, tier, now + self.compute_s(tokens))
 
     def has_loaded(self, state: HitState) -> None:
         """The load is over, or its request has ended."""
@@ -115,7 +115,7 @@ class Overtaking:
         Each hit that passes also computes first, because vLLM prefers requests that have blocks.
         """
         since = state.yields_since = state.yields_since or self._now()
-        if not self._limit_s or self._is_over(Moment(since.seconds + self._compute_s(tokens), since.step)):
+        if not self._limit_s or self._is_over(Moment(since.seconds + self.compute_s(tokens), since.step)):
             return
         self._behind_loads[state] = blocks
         if self._held is None and not self._is_over(since):
@@ -176,7 +176,7 @@ class Overtaking:
         return True
 
     def _is_long(self, tokens: int) -> bool:
-        return tokens >= self._engine.facts.step_tokens or self._compute_s(tokens) >= LONG_PREFILL_S
+        return tokens >= self._engine.facts.step_tokens or self.compute_s(tokens) >= LONG_PREFILL_S
 
     def _takes_kept_blocks(self, blocks: int) -> bool:
         return bool(self._behind_loads) and blocks + sum(self._behind_loads.values()) > self.room().blocks
@@ -196,7 +196,7 @@ class Overtaking:
         return True
 
     def _has_earlier_hit(self, state: HitState, tokens_to_compute: int) -> bool:
-        prefill_s = self._compute_s(tokens_to_compute)
+        prefill_s = self.compute_s(tokens_to_compute)
         slow_tiers = {hit.tier for hit in self._loading.values() if self._is_over(hit.due)}
         hits = {other: hit for other, hit in self._loading.items() if hit.tier not in slow_tiers}
         latest = self._clock() + min(self._limit_s, WAIT_SHARE * max(prefill_s, LONG_PREFILL_S))
@@ -205,7 +205,8 @@ class Overtaking:
             for other, hit in (hits | self._first_steps).items()
         )
 
-    def _compute_s(self, tokens: int) -> float:
+    def compute_s(self, tokens: int) -> float:
+        """The time that the engine needs for so many prompt tokens."""
         return tokens * (self._token_s() or UNMEASURED_TOKEN_S)
 
     def _now(self) -> Moment:

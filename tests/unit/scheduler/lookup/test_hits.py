@@ -542,6 +542,29 @@ def test_no_step_waits_for_a_recheck_and_only_one_step_for_a_lookup(make, local,
     assert (e.service.counters.asked, sum(allowed)) == (1, waits)
 
 
+@pytest.mark.parametrize(
+    ("steps_in_flight", "tokens", "token_s", "wait_s", "allowed_s"),
+    [
+        pytest.param(2, 8192, 1e-4, 0.01, 0.05, id="a long step"),
+        pytest.param(2, 8000, 5e-6, 0.01, 0.02, id="half of a fast GPU's step"),
+        pytest.param(2, 8192, 1e-7, 0.01, 0.01, id="never less than the setting"),
+        pytest.param(2, 4096, 1e-4, 0.01, 0.01, id="a short step"),
+        pytest.param(1, 8192, 1e-4, 0.01, 0.01, id="no step in flight"),
+        pytest.param(2, 8192, 1e-4, 0.0, 0.0, id="no wait at all"),
+    ],
+)
+def test_a_step_waits_longer_for_lookups_while_the_gpu_is_busy(
+    *, make, steps_in_flight, tokens, token_s, wait_s, allowed_s
+):
+    e = make(lookup_wait_s=wait_s)
+    e.hits._engine.facts = glue.Facts(steps_in_flight=steps_in_flight)
+    e.hits.overtaking._token_s = lambda: token_s
+    e.service.result = Mock(return_value=None)
+    e.hits.new_step(tokens)
+    assert e.match(e.a) == LATER
+    assert e.service.result.call_args.args[1] == pytest.approx(allowed_s)
+
+
 def test_the_lookup_of_a_session_goes_on_while_vllm_makes_its_hashes_again(make):
     e = make(make_plan(full(), sliding()), lookup_wait_s=0.0)
     e.a.resumable = True
@@ -685,7 +708,8 @@ class TestAMissThatHasWaited:
         e.clock.now += 2 * MISS_VALID_S
         assert e.match(e.a) == (8, True)
 
-    def test_is_not_probed_for_a_while_after_three_late_probes_unless_this_engine_has_saved_it(self, waited):
+    @pytest.mark.parametrize("has_ended", [True, False], ids=["saved", "still saving"])
+    def test_is_not_probed_for_a_while_after_three_late_probes_unless_this_engine_saves_it(self, waited, has_ended):
         e = waited(lookup_wait_s=0.0)
 
         def is_probed():
@@ -699,7 +723,9 @@ class TestAMissThatHasWaited:
             return tokens is None
 
         assert [is_probed() for _ in range(5)] == [True] * 3 + [False] * 2
-        e.ledger._selection.known.add([HASHES[2]])
+        job = store(e.ledger, "other", 3, hashes=HASHES)
+        if has_ended:
+            settle(e.ledger, done(job))
         assert is_probed()
 
     def test_does_not_lose_a_late_answer(self, waited):
