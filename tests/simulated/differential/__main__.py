@@ -20,10 +20,13 @@ from bench.harness import KVLEDGER
 from kvledger.mooncake.host.installed import installed_version
 from tests.simulated.differential import fleets, search
 from tests.simulated.differential.engine import Outcome, running_store
+from tests.simulated.differential.workloads import draw_long_queue
 
 SEED_LIMIT_S = 1800
 WRITE_BACK_EVERY = 5
 """Every fifth seed also plays with write-back."""
+LONG_QUEUE_EVERY = 4
+"""Every fourth seed also plays a long queue."""
 
 
 def parse(argv):
@@ -109,6 +112,8 @@ def draws_of(seed, options):
         yield search.draw(seed)
     if options.write_back or (seed % WRITE_BACK_EVERY == 0 and not options.against):
         yield search.draw(seed, writes_back=True)
+    if seed % LONG_QUEUE_EVERY == 0 and not (options.against or options.write_back):
+        yield draw_long_queue(seed)
 
 
 def main(argv=None):

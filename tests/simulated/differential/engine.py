@@ -4,23 +4,29 @@ import contextlib
 import itertools
 from collections import deque
 from dataclasses import dataclass, field
+from unittest import mock
 
 import torch
 from vllm.v1.request import RequestStatus
 
 from bench.connectors import new_cluster, on_store
+from bench.gpu import Timetable
 from bench.harness import KVLEDGER, RAW
 from bench.simulated.clock import Clock
 from bench.simulated.engine import SimulatedEngine
 from harness.audit import store_client
 from kvledger.protocol import Kind
+from kvledger.scheduler.lookup import look_ahead
 from kvledger_conformance.engine import compat
-from tests.simulated.differential.workloads import COLD, FORGETFUL, LONGEST, RESET, RESET_RUNNING
+from tests.simulated.differential.workloads import COLD, FORGETFUL, KEY_S, LONGEST, RESET, RESET_RUNNING
 from tests.support.cores import EarlyCore
 from tests.support.free_queue import is_intact
 from tests.support.workers import Worker
 
 MOST_STEPS = 50_000
+LONGEST_LOOKUP_S = 1.0
+LONG_QUEUE_STRIDE = 16
+"""To save time, a long queue's documents are stored in such groups, and the saved tokens of one request in each are counted."""
 STORE_BYTES = 256 << 20
 _texts = itertools.count(1)
 
@@ -92,9 +98,30 @@ class Engine(SimulatedEngine):
         self._store = store
         self._forgets = False
         self._times = setup.times
+        self._keys_per_block = setup.keys_per_block
         self.writes_back = setup.writes_back and side == KVLEDGER
         settings = {"write_policy": "write_back"} if self.writes_back else {}
         super().__init__(side, setup.shape, setup.times, Clock(), _memory, **settings)
+
+    def _time_lookups(self, service, lookup_s):
+        """With `keys_per_block`, the store answers one lookup after the other. Rechecks use only its idle time."""
+        super()._time_lookups(service, 0.0 if self._keys_per_block else lookup_s)
+        if not self._keys_per_block:
+            return
+        real_ask, real_result, answers = service.ask, service.result, Timetable(self.clock)
+
+        def ask(*arguments):
+            lookup = real_ask(*arguments)
+            keys = len(lookup.hashes) * self._keys_per_block
+            lookup.done_at = lookup_s + (self.clock() if lookup.keeps else answers.launch(keys * KEY_S))
+            return lookup
+
+        def result(lookup, wait_s):
+            left_s = lookup.done_at - self.clock()
+            self.clock.advance(min(left_s, wait_s))
+            return real_result(lookup, 0.0) if left_s <= wait_s else None
+
+        service.ask, service.result = ask, result
 
     def _make_core(self, make_scheduler, workers):
         """As at a real start, kvledger finds the core, and so hears of resets and reads the weights."""
@@ -116,11 +143,14 @@ class Engine(SimulatedEngine):
             document = documents.setdefault(ask.document, next(_texts))
             prompts.append([document] * ask.shared + [next(_texts)] * ask.own)
         self.step_s, self.token_s = self._times.step_s / speed, self._times.token_s / speed
-        with self.as_rank():
+        stride = LONG_QUEUE_STRIDE if self._keys_per_block else 1
+        most_keys = look_ahead.MOST_KEYS // max(1, self._keys_per_block)
+        with self.as_rank(), mock.patch.object(look_ahead, "MOST_KEYS", most_keys):
             if self.side != RAW:
                 self._store.remove_all(True)
-                for document, tokens in workload.stored().items():
-                    self._save([documents[document]] * tokens + [0])
+                stored = [[documents[document]] * tokens + [0] for document, tokens in workload.stored().items()]
+                for group in itertools.batched(stored, stride):
+                    self._save(group)
             self.forget()
             self._forgets = workload.store == FORGETFUL and self.side != RAW
             outcome = _Play(self, workload, prompts).run()
@@ -128,15 +158,16 @@ class Engine(SimulatedEngine):
             self.run()
             self._check_pool()
             self._forgets = False
-            for served, prompt in zip(outcome.requests, prompts, strict=True):
+            for served, prompt in zip(outcome.requests[::stride], prompts[::stride], strict=True):
                 served.saved = 0 if self.side == RAW else self._offered(prompt)
         return outcome
 
-    def _save(self, prompt):
-        request = self.request(prompt, 1)
-        if self.writes_back:  # a prefill for another engine is written through
-            request.kv_transfer_params = {"do_remote_decode": True}
-        self.scheduler.add_request(request)
+    def _save(self, prompts):
+        for prompt in prompts:
+            request = self.request(prompt, 1)
+            if self.writes_back:  # a prefill for another engine is written through
+                request.kv_transfer_params = {"do_remote_decode": True}
+            self.scheduler.add_request(request)
         self.run()
 
     def _check_pool(self):
@@ -148,7 +179,7 @@ class Engine(SimulatedEngine):
         request = self.add([*prompt, 0][:LONGEST])
         tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         if tokens is None:
-            self.clock.advance(self._times.lookup_s)
+            self.clock.advance(self._times.lookup_s + LONGEST_LOOKUP_S * bool(self._keys_per_block))
             tokens, _ = self.connector.get_num_new_matched_tokens(request, 0)
         self.abort(request)
         self.run()

@@ -9,11 +9,23 @@ import pytest
 
 from bench.harness import IN_TREE, KVLEDGER, RAW
 from bench.simulated.link import STAGING_TOKENS
+from kvledger.scheduler.lookup.look_ahead import Reach
 from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.simulated.differential import search
 from tests.simulated.differential.engine import running_store
 from tests.simulated.differential.rules import CROWDED, LATE_SAVE, PINNED_END, SWAP
-from tests.simulated.differential.workloads import COLD, FORGETFUL, INSTANT, RESET, USUAL, WARM, Ask, Setup, Workload
+from tests.simulated.differential.workloads import (
+    COLD,
+    FORGETFUL,
+    INSTANT,
+    RESET,
+    USUAL,
+    WARM,
+    Ask,
+    Setup,
+    Workload,
+    draw_long_queue,
+)
 from tests.support.releases import since
 
 # The in-tree connector's threads end by SystemExit.
@@ -59,6 +71,26 @@ def test_kvledger_does_no_worse(store, seed):
     assert [loss for loss in losses if loss.is_finding] == [], (
         f"./dev compare --seed {seed} --count 1 --show --no-fleets"
     )
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(8, id="a stored system prompt"),
+        pytest.param(32, id="stored prompts", marks=pytest.mark.long),
+        pytest.param(56, id="short hits and urgent requests", marks=pytest.mark.long),
+    ],
+)
+def test_a_long_queue_does_no_worse(store, seed):
+    (comparison,) = search.compare(*draw_long_queue(seed), store)
+    assert comparison.losses() == [], f"./dev compare --seed {seed} --count 1 --show --no-fleets"
+
+
+@pytest.mark.long
+def test_a_connector_that_looks_up_the_whole_queue_at_once_is_noticed(store):
+    with mock.patch.object(Reach, "is_filled_by", return_value=False):
+        (comparison,) = search.compare(*draw_long_queue(8), store)
+    assert [loss.rule for loss in comparison.losses() if loss.is_finding] == ["first token"]
 
 
 def test_short_prompts_overtake_a_load_with_both_connectors(store):

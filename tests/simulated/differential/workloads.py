@@ -1,7 +1,7 @@
 """Draws engines and their workloads. A seed gives the same draw on every host."""
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from bench.simulated.engine import Times
@@ -16,6 +16,8 @@ LONGEST = 18_432
 WINDOWS = {"full attention": (), "sliding window": (None, 1024), "recurrent state": (None, compat.STATE)}
 INSTANT, FAST, USUAL = CopyTimes(), CopyTimes(3e-5, 1.5e-5), CopyTimes(7e-5, 3e-5)
 """With Qwen3-8B, `USUAL` stands for the published speeds: saves reach 2.1 GB/s, and loads 5 GB/s."""
+KEY_S = 7e-6
+"""The time of a lookup for each of its keys, on a busy host."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,8 @@ class Setup:
     late_steps: int = 0
     """The ranks' results reach the scheduler so many steps late."""
     lookup_s: float = 0.0
+    keys_per_block: int = 0
+    """A block stands for so many keys. Each takes `KEY_S`, and a lookup then also waits for all earlier lookups."""
     copies: CopyTimes = INSTANT
     writes_back: bool = False
     """kvledger has `write_policy: write_back`. Only with full attention."""
@@ -128,6 +132,32 @@ def draw_long_batch(seed):
         tokens = _length(draw, LONGEST - 1024)
         asks = [Ask(0.0, 0, tokens, draw.randint(200, 600), 1) for _ in range(draw.randint(16, 48))]
     return Workload(tuple(asks), draw.choice([FORGETFUL, COLD]))
+
+
+def draw_long_queue(seed):
+    """An engine, and a batch job that exceeds the reach of kvledger's lookups. Urgent requests may come while it runs.
+
+    To save time, a block of 512 tokens stands for 32 blocks on each of several ranks.
+    """
+    draw = random.Random(f"long queue {seed}")
+    is_short = draw.random() < 0.3
+    setup = replace(
+        draw_setup(seed),
+        block=512,
+        cache_tokens=262_144,
+        places=256 if is_short else draw.choice([8, 256]),
+        step_tokens=8192,
+        keys_per_block=32 * (1 if is_short else 8),
+    )
+    count, usual = (draw.randint(1100, 1300), 700) if is_short else (draw.randint(700, 900), 4096)
+    if not is_short and draw.random() < 0.5:
+        asks = [Ask(0.0, 0, 512, _length(draw, usual), 1, priority=1) for _ in range(count)]  # behind a system prompt
+    else:
+        asks = [Ask(0.0, document, _length(draw, usual), 8, 1, priority=1) for document in range(count)]
+    if setup.policy == "priority":
+        times_s = sorted(draw.uniform(0.0, 10.0) for _ in range(8))
+        asks += [Ask(at_s, count + number, _length(draw, 2048), 8, 1) for number, at_s in enumerate(times_s)]
+    return setup, [Workload(tuple(asks), draw.choice([FORGETFUL, COLD, WARM, WARM]))]
 
 
 def _length(draw, usual):
