@@ -74,6 +74,21 @@ def test_vllm_does_not_go_through_the_whole_queue_while_the_store_is_slow(engine
     engine.assert_right()
 
 
+def test_a_late_answer_lets_only_a_few_requests_behind_it_ask_again(engines, gate, monkeypatch):
+    """An urgent request would have to wait for all these lookups."""
+    monkeypatch.setattr(look_ahead, "MOST_KEYS", 24)
+    engine = engines(max_num_seqs=64, lookup_wait_s=0, lookup_timeout_s=HANG_S, hit_wait_s=HANG_S)
+    engine.clients["lookup"].add(Fault(operation="exists", gate=gate))
+    add_batch(engine, 24)
+    hits = engine.connector.scheduler_side._hits
+    hits.new_step()
+    hits.reset()  # as if all answers had expired
+    steps(engine)
+    assert len(with_lookup(engine)) == 3
+    gate.open()
+    engine.assert_right()
+
+
 @pytest.mark.usefixtures("short_reach")
 def test_the_lookups_of_a_step_do_not_wait_for_those_of_the_requests_that_move_up(engines):
     engine = engines(max_num_seqs=3, **PATIENT)

@@ -16,6 +16,8 @@ MOST_KEYS = 1 << 17
 """The store answers so many keys in about a second, which is well within the life of an answer."""
 MOST_REQUESTS = 1024
 """vLLM's largest default for `max_num_seqs`. One step can admit so many short hits, and all must have their answer by then."""
+SKIPPED_SHARE = 1 / 8
+"""The share of `MOST_KEYS` that keeps the store busy until the next short step, and that an urgent request may wait for."""
 
 _order = attrgetter("order")
 
@@ -31,6 +33,13 @@ class Reach(NamedTuple):
         if requests < prefetches.MOST_REQUESTS and blocks < self.prefetch_blocks:
             return False
         return requests >= MOST_REQUESTS or blocks * self.shards >= MOST_KEYS
+
+    def may_skip_more(self, requests: int, blocks: int) -> bool:
+        """Whether vLLM may go on in its queue, after it has skipped so many requests whose lookups are open.
+
+        Each further request would start a lookup, or renew an expired answer that may expire again before its turn.
+        """
+        return requests < MOST_REQUESTS and blocks * self.shards < SKIPPED_SHARE * MOST_KEYS
 
 
 class LookAhead:
