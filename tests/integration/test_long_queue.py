@@ -76,7 +76,7 @@ def test_vllm_does_not_go_through_the_whole_queue_while_the_store_is_slow(engine
 
 def test_a_late_answer_lets_only_a_few_requests_behind_it_ask_again(engines, gate, monkeypatch):
     """An urgent request would have to wait for all these lookups."""
-    monkeypatch.setattr(look_ahead, "MOST_KEYS", 24)
+    monkeypatch.setattr(look_ahead, "MOST_KEYS", 12)
     engine = engines(max_num_seqs=64, lookup_wait_s=0, lookup_timeout_s=HANG_S, hit_wait_s=HANG_S)
     engine.clients["lookup"].add(Fault(operation="exists", gate=gate))
     add_batch(engine, 24)

@@ -79,6 +79,7 @@ def test_kvledger_does_no_worse(store, seed):
         pytest.param(8, id="a stored system prompt"),
         pytest.param(32, id="stored prompts", marks=pytest.mark.long),
         pytest.param(730120016, id="urgent requests while answers expire", marks=pytest.mark.long),
+        pytest.param(28, id="an urgent request behind the first lookups", marks=pytest.mark.long),
         pytest.param(56, id="short hits and urgent requests", marks=pytest.mark.long),
     ],
 )

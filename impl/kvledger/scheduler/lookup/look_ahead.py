@@ -12,12 +12,12 @@ from typing import NamedTuple
 from kvledger.scheduler.lookup import prefetches
 from kvledger.scheduler.lookup.hit_state import HitState
 
-MOST_KEYS = 1 << 17
-"""The store answers so many keys in about a second, which is well within the life of an answer."""
+MOST_KEYS = 1 << 15
+"""The store answers so many keys within the default `hit_wait_s`, so an urgent request behind them keeps its place."""
 MOST_REQUESTS = 1024
 """vLLM's largest default for `max_num_seqs`. One step can admit so many short hits, and all must have their answer by then."""
-SKIPPED_SHARE = 1 / 8
-"""The share of `MOST_KEYS` that keeps the store busy until the next short step, and that an urgent request may wait for."""
+SKIPPED_SHARE = 1 / 4
+"""The share of `MOST_KEYS` that keeps the store busy until the next short step."""
 
 _order = attrgetter("order")
 
