@@ -84,7 +84,8 @@ def test_a_late_answer_lets_only_a_few_requests_behind_it_ask_again(engines, gat
     hits.new_step()
     hits.reset()  # as if all answers had expired
     steps(engine)
-    assert len(with_lookup(engine)) == 3
+    asked_again, moved_up = (0, 1, 2), (12, 13, 14)
+    assert with_lookup(engine) == {f"batch {number}" for number in (*asked_again, *moved_up)}
     gate.open()
     engine.assert_right()
 
