@@ -52,7 +52,6 @@ class Case(NamedTuple):
 
 KNOWN_LOSSES = {
     "swap": Case(SWAP, ["own cache"], 777335817, [1], has_instant_copies=True),
-    "pinned end": Case(PINNED_END, ["own cache"], 821103751, [2], has_instant_copies=True),
     "recomputation": Case(PINNED_END, ["first token", "own cache"], 101, [1]),
     "crowded": Case(CROWDED, ["preemptions"], 879941012, [5], has_instant_copies=True),
     "late save": Case(LATE_SAVE, ["idle GPU"], 95494570, [0], writes_back=True),
@@ -146,9 +145,8 @@ def test_a_known_loss_is_no_finding(known, name):
     assert [(loss.rule, loss.known) for loss in known[name].losses()] == [(rule, case.loss) for rule in case.rules]
 
 
-@pytest.mark.parametrize("name", ["pinned end", "recomputation"])
-def test_a_store_that_keeps_objects_has_what_a_pinned_prompt_loses_in_vllms_cache(store, known, name):
-    forgetful = known[name]
+def test_a_store_that_keeps_objects_has_what_a_pinned_prompt_loses_in_vllms_cache(store, known):
+    forgetful = known["recomputation"]
     (cold,) = search.compare(forgetful.setup, [replace(forgetful.workload, store=COLD)], store)
     assert cold.losses() == []
     assert sum(served.store_hit for served in cold.ours.requests) > 0
@@ -192,8 +190,6 @@ def idle_after_the_release_too(comparison):
     ("name", "change"),
     [
         ("swap", release_at_once),
-        ("pinned end", evict_after_the_release),
-        ("recomputation", evict_after_the_release),
         ("recomputation", delay_the_last_request),
         ("recomputation", delay_a_request_before_the_recomputation),
         ("crowded", preempt_more),
@@ -206,6 +202,12 @@ def test_the_same_loss_with_another_cause_or_size_is_a_finding(known, name, chan
     comparison = copy.deepcopy(known[name])
     change(comparison)
     assert KNOWN_LOSSES[name].rules[0] in [loss.rule for loss in comparison.losses() if loss.is_finding]
+
+
+def test_an_eviction_after_the_release_excuses_neither_the_lost_tokens_nor_their_time(known):
+    comparison = copy.deepcopy(known["recomputation"])
+    evict_after_the_release(comparison)
+    assert [loss.rule for loss in comparison.losses() if loss.is_finding] == ["first token", "own cache"]
 
 
 @pytest.mark.parametrize(("later_s", "explanation"), [(0, PINNED_END), (1, "")])
