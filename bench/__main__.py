@@ -34,7 +34,7 @@ BENCHMARKS = {
     "serving": "real engines: first token of a hit, computing while storing, decoding beside saves; TP 1 and 2",
     "checksum": "kvledger without encryption, with and (column raw) without checksums, on a remote store",
     "memory": "the host memory that a rank holds, idle and after hits and saves",
-    "compression": "ratio and speed of `compression: zstd` on one core, with a real model's KV",
+    "compression": "packing: the room of a full store with real KV, and the cost of hits and saves",
     "owners": "four memory owners: speed of many hits, and the hits that stay when one owner stops",
     "host_store": "the store of a host: shared memory in a cluster against TCP",
     "outages": "a steady load with a store that is full, without owners, frozen or dead, against no connector",
@@ -61,6 +61,7 @@ PARTS = {
     "peers": ("kvledger", "lmcache", "offloading"),
     "replay": ("memory", "folder", "compression", "cost", "no_store", "write_back"),
     "busy_gpu": tuple(busy_cases.CASES),
+    "compression": ("room", "passes", "transfers"),
     "idle_hit": ("long", "short"),
 }
 """What `--only` can choose."""

@@ -20,6 +20,7 @@ class Comparison:
     """One table. `measured` and `baseline` are the headings of its columns."""
 
     def __init__(self, title: str, measured: str, baseline: str) -> None:
+        self.title = title
         self._headings = (title, measured, baseline, "ratio (lowest–highest)")
         self.rows: dict[str, dict[str, list[float]]] = defaultdict(lambda: {MEASURED: [], BASELINE: []})
 

@@ -81,19 +81,28 @@ def _measure(deploy: Deploy, options: Options, *, has_gpu: bool = False) -> Rows
     gc.freeze()  # as vLLM's engine does once it is up
     comparison = Comparison("", "", "")
     for block_bytes in transfer.BLOCK_BYTES[: 1 if options.quick else None]:
-        _transfers(comparison, deploy, block_bytes, options, has_gpu=has_gpu)
+        compare_transfers(comparison, deploy, SETTINGS, block_bytes, options, has_gpu=has_gpu)
     if not has_gpu:
         _busy_engine(comparison, deploy, options)
     return dict(comparison.rows)
 
 
-def _transfers(comparison: Comparison, deploy: Deploy, block_bytes: int, options: Options, *, has_gpu: bool) -> None:
+def compare_transfers(
+    comparison: Comparison,
+    deploy: Deploy,
+    settings: Settings,
+    block_bytes: int,
+    options: Options,
+    *,
+    has_gpu: bool = False,
+) -> None:
+    """Add the hits and saves of both sides."""
     with contextlib.ExitStack() as stack:
         if has_gpu:
             stack.enter_context(mock.patch("kvledger.worker.memory.layout.HOST_DEVICES", ()))
         sites = {  # a declined hit would have no speed
             side: transfer.start(stack, KVLEDGER, deploy, block_bytes, decline_slow_loads=False, **own)
-            for side, own in SETTINGS.items()
+            for side, own in settings.items()
         }
         if has_gpu:  # only now, because the self-test compares bytes
             stack.enter_context(mock.patch.multiple(CacheLayout, gather=_by_dma, scatter=_by_dma))

@@ -13,6 +13,7 @@ APART = {
     "record": "bench.record",
     "explain": "bench.explain",
     "encryption": "bench.encryption",
+    "compression": "bench.compression",
     "weights": "bench.weights",
     "identity": "bench.identity",
     "peers": "bench.peers.runs",

@@ -28,7 +28,7 @@ COLOURS = {
     "in-tree, memory": "#b3541e",
     "kvledger, memory": "#1f6f8b",
     "kvledger, folder": "#5aa469",
-    "kvledger, compressed": "#8b5fbf",
+    "kvledger, not packed": "#8b5fbf",
     "no store": "#444444",
     UNLIMITED: "#777777",
     "computed": "#444444",

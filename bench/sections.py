@@ -101,12 +101,6 @@ SECTIONS = (
         reworded={"host memory of a rank, ": ""},
     ),
     Section(
-        heading="Compression",
-        sentence="`compression` measures `compression: zstd` on one thread, with real bf16 KV of SmolLM2-135M-Instruct.",
-        names="compression of ",
-        reworded={"compression of real bf16 KV, ": "", "unpack": "decompress", "pack": "compress"},
-    ),
-    Section(
         heading="Several owners",
         sentence="`owners` measures four memory owners, of which kvledger chooses one for each prompt.",
         names=r"\d+ owners ",

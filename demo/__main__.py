@@ -47,7 +47,7 @@ def parse() -> argparse.Namespace:
     pool = "KV blocks of the cold and warm engines (default 64, with --quick 48)"
     add("--pool-blocks", type=int, metavar="N", help=pool)
     add("--connector", metavar="MODULE:CLASS", help="test this connector class instead of kvledger's own")
-    add("--compression", default="off", choices=("off", "zstd"), help="the setting of that name (default off)")
+    add("--compression", default="auto", choices=("auto", "off", "zstd"), help="the setting of that name")
     add("--cold-only", action="store_true", help="no second engine: serve once, then audit")
     add("--kill-master", action="store_true", help="kill the Mooncake master in the middle of the cold run")
     add("--trace", type=Path, metavar="DIR", help="record the protocol's events there, for ./dev trace check")

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import zstandard
 
+from harness.packed import unpacked
 from harness.plan import TOLERANCE
 from harness.progress import Progress, child_main
 from kvledger.cipher import Cipher
@@ -160,13 +160,11 @@ def largest_error(actual: bytes, expected: Record) -> float:
 
 
 def kv_of(key: str, data: bytes, expected: Record) -> bytes:
-    """The object without its trailer. In format 3 a shorter object has the even bytes, and a zstd frame of the odd bytes."""
-    trailer = 16 * expected.checksums if key.startswith(("kvl2@", "kvl3@")) else 0
-    half = (len(expected.data) + trailer) // 2
-    if key.startswith("kvl3@") and half < len(data) < 2 * half:
-        with contextlib.suppress(zstandard.ZstdError, ValueError):  # the wrong size is then blamed
-            planes = data[:half], zstandard.decompress(data[half:], max_output_size=half)
-            data = np.stack([np.frombuffer(plane, np.uint8) for plane in planes], axis=1).tobytes()
+    """The object without its trailer. In format 6 a shorter object is packed, one head after the other."""
+    trailer = 16 * expected.checksums if key.startswith(("kvl2@", "kvl6@")) else 0
+    if key.startswith("kvl6@") and len(data) < len(expected.data):
+        with contextlib.suppress(ValueError):  # the wrong size is then blamed
+            data = unpacked(data)
     return data[: len(data) - trailer]
 
 
@@ -216,7 +214,7 @@ class Revealed:
     def keys(self, names: list[str]) -> list[str]:
         key_of: dict[str, str] = {}
         for start in {name.partition("@")[2].rpartition("@")[0] for name in names}:
-            keys = [f"kvl{number}@{start}@{one}" for number in (0, 2, 3) for one in self._hashes]
+            keys = [f"kvl{number}@{start}@{one}" for number in (0, 2, 6) for one in self._hashes]
             key_of.update(zip(self._cipher.names(keys), keys, strict=True))
         return [key_of.get(name, name) for name in names]
 

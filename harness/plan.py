@@ -40,7 +40,7 @@ class Plan:
     store_delay_ms: int = 0
     fault_seed: int | None = None  # of ChaoticConnector
     transfer_mode: str | None = None
-    compression: str = "off"
+    compression: str = "auto"
     local_store: str | None = None  # the folder of a local store, which the engines then use instead of an address
     cold_only: bool = False
     kill_master: bool = False

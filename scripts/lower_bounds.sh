@@ -12,7 +12,7 @@ readonly TESTS=(
     tests/unit/test_cipher.py tests/unit/test_encrypted_format.py # cryptography
     tests/unit/worker/memory/test_one_pass.py                                 # llvmlite
     tests/unit/worker/memory/test_checksum.py                                 # xxhash
-    tests/unit/worker/memory/test_compression.py                              # zstandard
+    tests/unit/worker/memory/test_zstd_objects.py                             # zstandard
     tests/unit/local_store/test_shared_memory.py                              # msgspec
     tests/unit/analysis/misses/test_causes.py                                          # numpy
     tests/unit/vllm_glue/test_compat.py                                       # packaging

@@ -108,7 +108,7 @@ def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
             if "write_back" in parts:
                 yield Run(gib, WRITE_BACK, replace(case, write_back=True))
             if "compression" in parts and not model.end_mib:  # no real states are at hand
-                yield Run(gib, "kvledger, compressed", replace(case, compression="zstd"))
+                yield Run(gib, "kvledger, not packed", replace(case, compression="off"))
 
 
 def _replay_all(runs: Sequence[Run], trace: Trace, options: Options) -> list[dict[str, Any]]:

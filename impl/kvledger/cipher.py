@@ -11,20 +11,16 @@ Others can read and write the memory of encrypted bytes at any time. AES-GCM may
 memory. Each piece goes through a buffer of this thread.
 """
 
-import ctypes
 import functools
 import os
 import struct
-import sys
-import threading
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import itemgetter, methodcaller
 from typing import TYPE_CHECKING, NamedTuple
 
-import numpy as np
-
 from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
+from kvledger.runtime.scratch import MEMORY, Scratch, copy
 from kvledger.secret import Secret
 
 if TYPE_CHECKING:
@@ -36,13 +32,9 @@ ENCRYPTION_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
 PIECE_BYTES = 512 << 10
 """Part of format 5."""
 DIGEST_BYTES = 24
-QUICK_COPY_BYTES = 128 << 10
-"""A copy of at most this size keeps the interpreter lock, because it takes less time than getting that lock back."""
 
 _ONE_PIECE = f"kvl{ENCRYPTED}@"
 _PLACE = struct.Struct("<II")
-_MEMORY = memoryview((ctypes.c_char * sys.maxsize).from_address(0)).cast("B")
-"""A slice of this is a buffer at any address. Each other way to get one costs several times as much."""
 
 Range = tuple[int, int, int]
 """The address to which some plain bytes go, their size, and their offset in the object."""
@@ -123,20 +115,7 @@ def _relative(ranges: Sequence[Range]) -> list[Range]:
     return [(address - ranges[0][0], size, offset) for address, size, offset in ranges]
 
 
-class _Scratch(threading.local):
-    """Private memory that each thread reuses. New memory for each piece would cost as much as the cipher."""
-
-    def __init__(self) -> None:
-        self._size = 0
-
-    def of(self, size: int) -> tuple[int, memoryview]:
-        if self._size < size:
-            memory = np.empty(size, np.uint8)
-            self._size, self._memory = size, (memory.ctypes.data, memory.data)
-        return self._memory
-
-
-_encrypted, _plain = _Scratch(), _Scratch()
+_encrypted, _plain = Scratch(), Scratch()
 
 
 class Cipher:
@@ -175,14 +154,14 @@ class Cipher:
         """Write the encrypted object to `target`, and return its size."""
         shape, footer = Shape.of(key, size), bytearray(os.urandom(SALT_BYTES + NONCE_BYTES))
         (aes, nonce), pieces = self._start(key, name, bytes(footer)), shape.pieces
-        plain = _MEMORY[source : source + size]
+        plain = MEMORY[source : source + size]
         address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
         for index, begin in enumerate(range(0, size, shape.piece_bytes)):
             piece = plain[begin : begin + shape.piece_bytes]
             aes.encrypt_into(_nonce(nonce, index), piece, _place(index, pieces), scratch[: len(piece) + TAG_BYTES])
-            _copy(target + begin, address, len(piece))
+            copy(target + begin, address, len(piece))
             footer += scratch[len(piece) : len(piece) + TAG_BYTES]
-        _MEMORY[target + size : target + size + len(footer)] = footer
+        MEMORY[target + size : target + size + len(footer)] = footer
         return size + len(footer)
 
     def decrypt(self, key: str, name: str, source: int, shape: Shape, ranges: Sequence[Range]) -> bool:
@@ -190,20 +169,20 @@ class Cipher:
 
         A whole object may be decrypted where it lies.
         """
-        footer = bytes(_MEMORY[source + shape.size : source + shape.stored_bytes])
+        footer = bytes(MEMORY[source + shape.size : source + shape.stored_bytes])
         (aes, nonce), pieces, base = self._start(key, name, footer), shape.pieces, ranges[0][0]
         address, scratch = _encrypted.of(shape.piece_bytes + TAG_BYTES)
         for index, begin, size, tag, whole, parts in _pieces_for(shape, *_relative(ranges)):
-            _copy(address, source + begin, size)
+            copy(address, source + begin, size)
             scratch[size : size + TAG_BYTES] = footer[tag]  # where the library looks for it
             plain = _plain.of(size)[0] if whole is None else base + whole
-            into = _MEMORY[plain : plain + size]
+            into = MEMORY[plain : plain + size]
             try:
                 aes.decrypt_into(_nonce(nonce, index), scratch[: size + TAG_BYTES], _place(index, pieces), into)
             except self._invalid_tag:
                 return False
             for target, length, offset in parts:
-                _copy(base + target, plain + offset, length)
+                copy(base + target, plain + offset, length)
         return True
 
     def decrypt_whole(self, key: str, name: str, source: int, stored_bytes: int, target: int) -> int:
@@ -235,10 +214,3 @@ def _nonce(first: int, index: int) -> bytes:
 def _place(index: int, pieces: int) -> bytes | None:
     """A piece's associated data, so that nobody can move it or cut it off. The nonce will not do: the store can change that."""
     return _PLACE.pack(index, pieces) if pieces > 1 else None
-
-
-def _copy(target: int, source: int, size: int) -> None:
-    if size <= QUICK_COPY_BYTES:
-        _MEMORY[target : target + size] = _MEMORY[source : source + size]
-    else:
-        ctypes.memmove(target, source, size)

@@ -25,12 +25,13 @@ from typing import NamedTuple
 
 from kvledger.secret import Secret
 
-UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED, HIDDEN = 0, 1, 2, 3, 4, 5
-"""The formats of objects. Formats 2 and 3 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
+UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED, HIDDEN, PACKED = 0, 1, 2, 3, 4, 5, 6
+"""The formats of objects. Formats 2, 3 and 6 have a trailer that binds an object to its key (`worker/memory/checksum.py`).
 
-`compression: zstd` writes format 3 (`worker/memory/compression.py`), and `integrity: off` writes format 0.
-`secret_file` writes format 4, which has an object of format 2 or 3 inside (`cipher.py`).
-Format 5 is any of the formats 0 to 3, as it lies encrypted in the store's memory. Only the store client deals with it.
+An engine with bf16 KV writes format 6 (`worker/memory/packing.py`), and `integrity: off` writes format 0.
+`compression: zstd` also reads format 3 (`worker/memory/zstd_objects.py`), which no engine writes any more.
+`secret_file` writes format 4, which has an object of format 2, 3 or 6 inside (`cipher.py`).
+Format 5 is any unencrypted format, as it lies encrypted in the store's memory. Only the store client deals with it.
 No engine writes format 1 any more, and a loaded block of format 1 is stored again.
 """
 
@@ -49,6 +50,7 @@ READS = {
     CHECKED: (CHECKED, RETIRED),
     COMPRESSED: (COMPRESSED, CHECKED, RETIRED),
     ENCRYPTED: (ENCRYPTED,),
+    PACKED: (PACKED, CHECKED, RETIRED),
 }
 """For each format: the formats that an engine which writes this format can read. Its own format comes first."""
 
@@ -226,6 +228,8 @@ class KeySpace:
     """How objects are shared with engines of other tensor parallel sizes; None: a shard is a rank's, and theirs differ."""
     format: int = CHECKED
     """The format that this engine writes."""
+    also_reads: tuple[int, ...] = ()
+    """Formats that lookups find beside those of `READS`."""
     reads_old: bool = False
     """Whether lookups also find objects of format 1."""
     reads_tenantless: bool = False
@@ -305,7 +309,8 @@ class KeySpace:
         if self.heads is not None:
             stages = shards // self.heads.shards
             sizes |= {of: range(of * stages) for of in self.heads.others()}
-        formats = [one for one in READS[self.format] if one != RETIRED or one == self.format or self.reads_old]
+        readable = dict.fromkeys((self.format, *self.also_reads, *READS[self.format]))
+        formats = [one for one in readable if one != RETIRED or one == self.format or self.reads_old]
         # A head has no fixed place in a compressed object.
         return {Form(one, of): held for one in formats for of, held in sizes.items() if one != COMPRESSED or not of}
 
@@ -335,7 +340,9 @@ class KeySpace:
 
     def note_keys(self, note: Note, hashes: Iterable[bytes], epoch: str) -> list[str]:
         """The key of this note at each of vLLM's hashes. Engines of all tensor parallel sizes share their notes."""
-        return replace(self, group=int(note), heads=None, replicas=()).object_keys(shard=0, names=hashes, epoch=epoch)
+        of_notes = replace(self, group=int(note), heads=None, replicas=())
+        # Engines that pack share blocks with engines that do not, so they must share the notes, too.
+        return Form(CHECKED if self.format == PACKED else self.format).keys(of_notes, hashes, shard=0, epoch=epoch)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

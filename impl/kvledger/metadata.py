@@ -99,6 +99,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """A save in which a rank has found NaN, and the position of that block."""
     problems: tuple[RankProblems, ...] = ()
     """Only of the ranks whose problems have changed. No rule of the protocol depends on this."""
+    packed_shares: tuple[tuple[int, float], ...] = ()
+    """A rank, and the stored size of its objects as a share of their plain size. Only if that has changed."""
 
     @classmethod
     def of(
@@ -111,6 +113,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         samples: Iterable[Sample] = (),
         nan_blocks: Iterable[tuple[int, int]] = (),
         problems: Iterable[RankProblems] = (),
+        packed_shares: Iterable[tuple[int, float]] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said = defaultdict[tuple[int, Result, tuple[int, ...]], list[int]](list)
@@ -130,6 +133,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple(samples),
             tuple(nan_blocks),
             tuple(problems),
+            tuple(packed_shares),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -149,6 +153,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             self.samples + other.samples,
             self.nan_blocks + other.nan_blocks,
             self.problems + other.problems,
+            self.packed_shares + other.packed_shares,
         )
 
     def reports(self) -> list[Report]:

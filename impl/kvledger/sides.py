@@ -19,7 +19,7 @@ import vllm
 from vllm.config import get_current_vllm_config_or_none
 
 from kvledger.assembly import Parts
-from kvledger.cache.floats import plain_floats
+from kvledger.cache.floats import has_bf16_kv, plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import give_up_sharing, share_heads
@@ -30,7 +30,7 @@ from kvledger.identity.foreign_code import code_facts
 from kvledger.identity.model import override_facts
 from kvledger.identity.namespace import build_keys, engine_facts
 from kvledger.identity.ranks import Ranks
-from kvledger.keys import Heads, KeySpace, fingerprint
+from kvledger.keys import ENCRYPTED, PACKED, Heads, KeySpace, fingerprint
 from kvledger.local_store.attachment import LocalStore, ensure_local_store
 from kvledger.local_store.first_conversion import convert_once
 from kvledger.local_store.rejoin import rejoining
@@ -60,6 +60,7 @@ from kvledger.vllm_glue.idle_reports import IdleReports
 from kvledger.without_store import WithoutStore, check_not_required
 from kvledger.worker.build import check_sleep_mode, make_rank_side, register_caches
 from kvledger.worker.memory.head_layouts import InseparableHeadsError
+from kvledger.worker.memory.packing import can_pack
 from kvledger.worker.selftest import batch_bytes, check_round_trip
 from kvledger.worker.side import RankSide
 
@@ -200,6 +201,7 @@ class Sides:
                 self._stop_sharing("some ranks have layers whose heads they cannot share")
         self.keys = self._build_keys()
         if self._is_scheduler:
+            self._plan = replace(self._plan, packs=self._expects_packing())
             self.check_ranks(self._ask_ranks("adopt", self._facts, self._heads))
             if self.attachment is not None and settings.has_auto_size:
                 # Only the scheduler grows the store. It starts last, so the ranks have their memory, and the cache its size.
@@ -331,6 +333,11 @@ class Sides:
         for warning in check_transfer_config(vars(outer), vllm.__version__, loads=self.loads):
             logger.warning("kvledger: %s", warning)
         return True
+
+    def _expects_packing(self) -> bool:
+        """Only estimates of sizes depend on this. They assume that the ranks have this host's kind of processor."""
+        is_wanted = self.keys.format in (PACKED, ENCRYPTED) and self.settings.compression != "off"
+        return is_wanted and has_bf16_kv(self._vllm_config) and can_pack(self._plan.shard_bytes)
 
     def _build_keys(self) -> KeySpace:
         if self._moves_nothing:

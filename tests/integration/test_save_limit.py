@@ -7,6 +7,7 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
+import torch
 
 from bench.engine import BenchEngine, TimedConnector, kv_memory
 from bench.harness import KVLEDGER
@@ -15,6 +16,7 @@ from kvledger.local_store.attachment import resize_local_store
 from kvledger.observe import metrics
 from kvledger.scheduler.side import SchedulerSide
 from kvledger.settings.loading import load_settings
+from kvledger.worker.memory.packing import has_fast_path
 from kvledger_conformance.engine.compat import Shape
 from tests.support.processes import wait_until
 
@@ -124,11 +126,25 @@ def test_the_limit_is_lifted_while_the_master_does_not_tell_its_size(start):
     wait_until(lambda: limit.tokens == known)
 
 
-@pytest.mark.parametrize("case", ["disk tier", "compression"])
-def test_a_larger_prompt_hits_whole_if_it_has_room_after_all(start, tmp_path, case):
-    engine = start(disk_dir=str(tmp_path / "disk")) if case == "disk tier" else start(compression="zstd")
+def test_a_larger_prompt_hits_whole_with_a_disk_tier(start, tmp_path):
+    engine = start(disk_dir=str(tmp_path / "disk"))
     serve(engine, DOCUMENT)
     assert serve(engine, DOCUMENT) == len(DOCUMENT) - 1
+
+
+def noise(shape):
+    """Finite values that do not pack."""
+    memory = kv_memory(shape)
+    memory.view(torch.int16).random_(0, 0x7F00, generator=torch.Generator().manual_seed(0))
+    return memory
+
+
+@pytest.mark.skipif(not has_fast_path(), reason="this processor does not pack")
+@pytest.mark.parametrize(("memory", "gain"), [(kv_memory, 32 / 22), (noise, 1.0)], ids=["real values", "noise"])
+def test_the_limit_counts_bf16_blocks_as_they_are_stored(start, memory, gain):
+    engine, document = start(replace(SHAPE, bf16=True), memory=memory), prompt_of(1, STORE_TOKENS * 7 // 4)
+    serve(engine, document)
+    assert serve(engine, document) == pytest.approx(0.83 * gain * STORE_TOKENS, rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -152,28 +152,13 @@ class TestSharing:
         disk = {"disk_dir": str(folder.root)}
         with writing_format_1():
             writers = [start(**disk)]
-        writers += [start(**disk), start(compression="zstd", **disk), start(integrity="off", **disk)]
+        writers += [start(**disk), start(integrity="off", **disk)]
         for writer, prompt in zip(writers, PROMPTS, strict=False):
             serve_all(writer, [prompt])
-        assert {key[:4] for key in files_in(folder)} == {"kvl0", "kvl1", "kvl2", "kvl3"}
+        assert {key[:4] for key in files_in(folder)} == {"kvl0", "kvl1", "kvl2"}
         for reader in (start(FIRST, compression="zstd", **disk), start(SECOND, integrity="off", **disk)):
             assert serve_all(reader) == NO_HIT
             assert {key[:4] for key in reader.stored_keys()} == {"kvl4"}
-
-    def test_engines_with_and_without_compression_share_memory_and_files(self, start, folder, other_store):
-        wide = {"cell_floats": 64, "disk_dir": str(folder.root)}  # such KV can be compressed
-        packing, plain = start(FIRST, compression="zstd", **wide), start(FIRST, **wide)
-        serve_all(packing, PROMPTS[:3])
-        packed = objects_of(packing)
-        assert serve_all(plain) == ALL_HIT[:3] + NO_HIT[3:]
-        whole = [data for key, data in objects_of(plain).items() if key not in packed]
-        assert max(map(len, packed.values())) < min(map(len, whole))
-        assert serve_all(packing) == ALL_HIT
-        far = start(FIRST, on=other_store, **wide)
-        assert serve_all(far) == ALL_HIT, "from files"
-        assert serve_all(far) == ALL_HIT, "over TCP"
-        assert far.clients["rank0"].calls("get") > 0
-        assert not faults_of(packing) + faults_of(plain) + faults_of(far)
 
     @pytest.mark.parametrize("over_tcp", [False, True], ids=["shared memory", "tcp"])
     def test_memory_and_folder_get_each_others_content_unchanged(self, start, store, other_store, folder, over_tcp):

@@ -189,15 +189,6 @@ def test_one_hit_may_have_blocks_of_both_formats(engines):
     assert formats_in(reader) == {"kvl1": 4, "kvl2": 4}
 
 
-def test_compressed_objects_are_hit_by_their_own_kind_and_disturb_no_other_engine(engines):
-    writer, reader, plain = engines(compression="zstd"), engines(compression="zstd"), engines()
-    assert [engine.serve("a", PROMPT) for engine in (writer, plain, reader)] == [0, 0, 16]
-    assert formats_in(writer) == {"kvl2": 4, "kvl3": 4}
-    assert reader.connector.snapshot()["load_jobs"]["done"] == 1
-    reader.assert_outputs()
-    plain.assert_right()
-
-
 # -- other kinds of keys -------------------------------------------------------
 
 CONTINUED, FORK = 1000, 1001

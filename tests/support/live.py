@@ -23,14 +23,14 @@ from harness.store_secret import store_secret
 from kvledger.cache.layers import PLACE_BYTES
 from kvledger.cipher import ENCRYPTION_BYTES, Cipher
 from kvledger.connector import MooncakeLedgerConnector
-from kvledger.keys import COMPRESSED, HIDDEN, KeySpace, parse_key
+from kvledger.keys import COMPRESSED, HIDDEN, PACKED, KeySpace, parse_key
 from kvledger.local_store.attachment import LocalStore
 from kvledger.local_store.own_secret import FILE_NAME
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import list_keys
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
-from kvledger.worker.memory.compression import unpack
+from kvledger.worker.memory.zstd_objects import decompress
 from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.engine import Engine
@@ -142,7 +142,7 @@ class LiveEngine(Engine):
         if not name.startswith(f"kvl{HIDDEN}@"):
             return name
         start = name.partition("@")[2].rpartition("@")[0]
-        for number in dict.fromkeys((self.format, *range(COMPRESSED + 1))):
+        for number in dict.fromkeys((self.format, *range(COMPRESSED + 1), PACKED)):
             known = self._keys_by_name.setdefault((number, start, len(self.names)), {})
             if not known:
                 keys = [f"kvl{number}@{start}@{one.hex()}" for one in self.names]
@@ -243,7 +243,7 @@ class LiveEngine(Engine):
             return reader.get([key], [[buffer.data_ptr()]], [[size]]) == [size]
         (arrived,) = reader.get([key], [[buffer.data_ptr()]], [[size + ENCRYPTION_BYTES]])
         row = buffer.numpy().view(np.uint8)
-        return arrived > 0 and unpack(row[:size], decrypt(secrets[0], key, row[:arrived].copy(), row))
+        return arrived > 0 and decompress(row[:size], decrypt(secrets[0], key, row[:arrived].copy(), row))
 
     def _writer_of(self, key: Any) -> tuple[Shape, int]:
         """The shape of the engine that has stored an object, and the first rank that holds its bytes."""

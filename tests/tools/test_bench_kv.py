@@ -4,6 +4,7 @@ import math
 
 import pytest
 import torch
+from kvledger.worker.memory.compression import pack
 
 from bench import simulated_kv, transfer
 from bench.connectors import CONNECTORS
@@ -15,7 +16,6 @@ from bench.node.models import MODELS as NODE_MODELS
 from bench.replay.arrival import Arrival
 from bench.replay.engine import Layout, Scaled, shape_for
 from bench.replay.models import MODELS
-from kvledger.worker.memory.compression import pack
 from kvledger_conformance.engine import compat
 
 pytestmark = pytest.mark.covers("bench/")

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from kvledger.cipher import QUICK_COPY_BYTES
+from kvledger.runtime.scratch import QUICK_COPY_BYTES
 from kvledger.secret import Secret
 from tests.support.ciphers import decrypt, encrypt
 from tests.support.limits import HANG_S

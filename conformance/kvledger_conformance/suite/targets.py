@@ -215,7 +215,7 @@ _SECOND_PER_STEP = {
 _VARIANTS = (
     *[("save_decode_cache", True)] * 4,
     *[("transfer_mode", "direct")] * 2,
-    ("compression", "zstd"),
+    ("compression", "off"),
     ("integrity", "off"),
     ("lookup_async", False),
     ("shared_load_wait_s", 0),

@@ -47,8 +47,8 @@ def checked_after_use() -> Iterator[Swap]:
 
     def late(self: StagedLoad, *parts: Any) -> None:
         batch = Batch(*parts)
-        whole = list(decode(batch, self.context.store.read(batch)))
-        self._writer.fill(batch, whole)
+        whole = decode(batch, self.context.store.read(batch))
+        self._writer.fill(batch, list(whole))
         outcome = batch.run.outcome
         outcome.prove(whole)
         result, right = outcome.result, check_rows(self.context.objects, batch, whole, settled=True)

@@ -6,6 +6,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.cache.block_order import Order, Woven
+from kvledger.cache.packed_size import packed_bytes
 from kvledger.protocol import NO_BLOCK
 
 if TYPE_CHECKING:
@@ -77,7 +78,9 @@ class GroupPlan:
     max_blocks_per_request: int
     """Most that a request has at a time."""
     shard_bytes: int = 0
-    """Bytes of one block in the cache of the first rank. An object in the store has about this size."""
+    """Bytes of one block in the cache of the first rank. A plain object in the store has about this size."""
+    packs: bool = False
+    """Whether the ranks pack the objects of attention layers. A recurrent state is seldom bf16."""
     replicas: int = 1
     """Ranks, one after the other, that have one shard number in keys. They hold the same bytes of every group.
 
@@ -115,10 +118,14 @@ class GroupPlan:
 
     @property
     def stored_bytes(self) -> int:
-        """The bytes that an average block takes in the store, over all its objects."""
+        """About the bytes that an average block takes in the store, over all its objects."""
         places = [self.place(index)[0] for index in range(self.order.width)] if self.groups else []
-        objects = sum(self.num_ranks // max(group.replicas, self.replicas) for group in places)
-        return self.shard_bytes * objects // max(1, len(places))
+        packed = packed_bytes(self.shard_bytes) if self.packs else self.shard_bytes
+        sizes = [
+            self.num_ranks // max(group.replicas, self.replicas) * (self.shard_bytes if group.recurrent else packed)
+            for group in places
+        ]
+        return sum(sizes) // max(1, len(places))
 
     def with_replicas(self, replicas: int) -> "GroupPlan":
         """The plan in which so many ranks count as replicas, in every group."""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from kvledger.cli.stored import key_prefixes, tags_read_by
 from kvledger.errors import ConfigError
-from kvledger.keys import CHECKED, FORMATS
+from kvledger.keys import CHECKED, FORMATS, PACKED
 from kvledger.local_store import known_disk_tiers, migration, restart
 from kvledger.local_store.attachment import show_local_store, store_directory
 from kvledger.mooncake import ssd_folder
@@ -209,14 +209,21 @@ def _told(tier: Tier) -> Iterator[None]:
 
 
 def _has_its_end(key: str, data: bytes) -> bool:
-    """An object of format 2 ends with a tag of its block and a sum (`worker/memory/checksum.py`). Other formats show no end.
+    """An object of format 2 ends with a tag of its block and a sum (`worker/memory/checksum.py`). A packed one says where it ends.
 
     Only an engine knows how many parts an object has. So the tag may be that of any part, and the sums are not checked.
     """
-    if FORMATS[key.partition("@")[0]] != CHECKED:
+    number = FORMATS[key.partition("@")[0]]
+    if number not in (CHECKED, PACKED):
         return bool(data)
-    from xxhash import xxh3_64_intdigest as xxh3  # `kvledger doctor` must start where packages are missing
+    # `kvledger doctor` must start where packages are missing.
+    import numpy as np
+    from xxhash import xxh3_64_intdigest as xxh3
 
+    from kvledger.worker.memory.packing import Header
+
+    if number == PACKED and (header := Header.in_object(np.frombuffer(data, np.uint8))):
+        return bool((header.parse(data[: header.size], np.array([len(data)]))[1] > 0).all())
     tag, block_key = int.from_bytes(data[-16:-8], "little"), _block_key(key).encode()
     return any(xxh3(block_key, part) == tag for part in range(_MOST_PARTS))
 

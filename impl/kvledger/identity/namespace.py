@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from kvledger.cache.floats import has_bf16_kv
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.kernel_blocks import kernel_block_facts, ordered_groups
 from kvledger.cache.layout_choice import renamed_layouts
@@ -22,7 +23,7 @@ from kvledger.identity import hash_seed
 from kvledger.identity.choices import chosen_facts
 from kvledger.identity.formats import fp8_of_other_caches, page_formats
 from kvledger.identity.model import model_facts
-from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
+from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, PACKED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.storage import Storage
@@ -242,6 +243,7 @@ def build_keys(
     )
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
+    written, *others = _formats(vllm_config, storage)
     return KeySpace(
         namespace=namespace,
         cache_prefix=settings.cache_prefix,
@@ -249,7 +251,8 @@ def build_keys(
         group=group,
         heads=heads,
         replicas=plan.group_replicas,
-        format=_format(storage),
+        format=written,
+        also_reads=tuple(others),
         reads_old=settings.read_format_1 or settings.integrity == "off",  # such an engine stored format 1 before
         reads_tenantless=settings.read_tenantless,
         secrets=secrets,
@@ -257,12 +260,16 @@ def build_keys(
     )
 
 
-def _format(storage: Storage) -> int:
-    """The format that the engine writes."""
+def _formats(vllm_config: "VllmConfig", storage: Storage) -> list[int]:
+    """The format that the engine writes, and then the formats with smaller objects that it also reads."""
     settings = storage.settings
     if settings.secret_file is not None:
-        return ENCRYPTED
+        return [ENCRYPTED]
     if settings.integrity == "off":
-        return UNCHECKED
-    stays_staged = settings.transfer_mode != "direct" or storage.disk_dir  # also after an upgrade of the store
-    return COMPRESSED if settings.compression == "zstd" and stays_staged else CHECKED
+        return [UNCHECKED]
+    if settings.transfer_mode == "direct" and not storage.disk_dir:  # also after an upgrade of the store
+        return [CHECKED]
+    of_zstd = [COMPRESSED] if settings.compression == "zstd" else []
+    if not has_bf16_kv(vllm_config):
+        return [CHECKED, *of_zstd]
+    return [CHECKED, PACKED] if settings.compression == "off" else [PACKED, *of_zstd]

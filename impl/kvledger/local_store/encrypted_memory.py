@@ -31,6 +31,9 @@ class EncryptedLocated(Located):
         is_authentic = shape and size > 0 and self._decrypt(key, shape, [(pointer, size, offset)])
         return size if is_authentic else 0
 
+    def size_of(self, key: str) -> int:
+        return shape.size if (shape := self._shape(key)) else 0
+
     def read_ranges(self, key: str, whole: int, ranges: Sequence[Range]) -> int:
         shape = self._shape(key)
         is_authentic = shape and shape.size == whole and self._decrypt(key, shape, ranges)

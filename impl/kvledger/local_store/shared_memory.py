@@ -79,6 +79,10 @@ class Located:
         ctypes.memmove(pointer, address + offset, size)
         return size
 
+    def size_of(self, key: str) -> int:
+        """0 if the object is not here."""
+        return self.objects.get(key, (0, 0))[1]
+
     def read_ranges(self, key: str, whole: int, ranges: Sequence[tuple[int, int, int]]) -> int:
         """The same for several ranges of an object that should have `whole` bytes: a pointer, a size and an offset each."""
         del whole

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvledger.errors import StoreError
-from kvledger.keys import ENCRYPTED, FORMATS, SEED_GROUP, Note, parse_key
+from kvledger.keys import ENCRYPTED, FORMATS, HIDDEN, SEED_GROUP, Note, parse_key
 from kvledger.mooncake.buffers import registered
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import BAD_FILE, Code, describe, is_final, is_no_space, is_store_down
@@ -40,7 +40,7 @@ def _is_plain(key: str) -> bool:
         group = parse_key(key).group
     except ValueError:
         return False
-    return FORMATS[key.partition("@")[0]] < ENCRYPTED and (group <= max(Note) or group == SEED_GROUP)
+    return FORMATS[key.partition("@")[0]] not in (ENCRYPTED, HIDDEN) and (group <= max(Note) or group == SEED_GROUP)
 
 
 class Conversion:

@@ -15,12 +15,12 @@ from kvledger.mooncake.codes import Code, is_indeterminate, is_no_space, is_stor
 from kvledger.mooncake.ssd_parts import Part
 from kvledger.runtime.clock import running_time
 from kvledger.runtime.faults import Faults
+from kvledger.runtime.scratch import CACHE_LINE
 from kvledger.settings.config import Settings
 
 CALL_BYTES = 36 << 20
 """The largest buffer, unless one object needs more. A usual batch of 32 MiB fits, with its trailers and tags."""
 LEAST_BUFFER_BYTES = 64 << 10
-CACHE_LINE = 64
 
 Move = Callable[[slice, list[int]], list[int]]
 """Moves some objects of a call, and gives a code for each. It gets the address of each object's place in a buffer."""

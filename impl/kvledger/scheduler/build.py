@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.errors import StoreError
-from kvledger.keys import COMPRESSED, KeySpace
+from kvledger.keys import ENCRYPTED, PACKED, KeySpace
 from kvledger.local_store.attachment import LocalStore
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.client import StoreClient
@@ -119,7 +119,7 @@ def make_scheduler_side(
     budget = pin_budget(storage, plan, (2 * facts.steps_in_flight + 1) * facts.step_tokens)
     tells_of_space = has_metrics(storage) and not storage.has_ssd_tier  # the SSD tier takes the rest
     has_writable_tier = any(watched.tier.is_writable for watched in tiers)
-    limits_saves = may_save and tells_of_space and not has_writable_tier and can_limit(vllm_config, settings, plan)
+    limits_saves = may_save and tells_of_space and not has_writable_tier and can_limit(vllm_config, plan)
     store = Store(
         tiers=tiers,
         read_space=partial(space_of, storage, attachment),
@@ -143,9 +143,9 @@ def make_scheduler_side(
     )
 
 
-def can_limit(vllm_config: "VllmConfig", settings: Settings, plan: GroupPlan) -> bool:
+def can_limit(vllm_config: "VllmConfig", plan: GroupPlan) -> bool:
     """Whether `SaveLimit` can work: a prompt's beginning must hit without its end, and its size in the store must be known."""
-    if plan.slides or settings.compression != "off":
+    if plan.slides:
         return False
     # `stored_bytes` assumes that all groups and pipeline stages have objects of one size.
     has_one_group = len(plan.groups) == 1 and not plan.other_groups
@@ -242,17 +242,9 @@ def make_recorder(settings: Settings, plan: GroupPlan, budget: int) -> TraceReco
 
 
 def say_compression(settings: Settings, keys: KeySpace) -> None:
-    """Log whether this engine compresses its objects, and what that means for sharing."""
-    if settings.compression == "off" or keys.secrets:  # encrypted objects are shared with and without compression
-        return
-    if keys.format != COMPRESSED:
+    """Warn if the operator has asked for smaller objects, and does not get them."""
+    if settings.compression == "zstd" and keys.format not in (PACKED, ENCRYPTED):
         logger.warning(
-            "kvledger: compression = %r has no effect, because it needs staged transfers with checksums; "
-            "set transfer_mode to staged and integrity to on",
-            settings.compression,
+            "kvledger: compression = 'zstd' packs no new object, because that needs bf16 KV, and staged transfers with "
+            "checksums; set transfer_mode to staged and integrity to on, or remove the setting"
         )
-        return
-    logger.info(
-        "kvledger: new objects are compressed (format 3); only engines with compression and the same tensor parallel size "
-        "load them"
-    )

@@ -5,7 +5,9 @@ The master evicts the oldest objects first. So the end of such a prompt would ev
 
 import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from statistics import fmean
 from typing import TYPE_CHECKING
 
 from kvledger.local_store.master import EVICTION_RATIO, WATERMARK
@@ -40,13 +42,28 @@ class SaveLimit:
         self._read_space = read_space
         self._contained = context.faults.contained("reading the store's size")
         self._readings = WorkQueue[None]("store-size", lambda _: self._read(), self._contained, limit=1)
-        self._last_known = self._tokens_in(memory_bytes) if memory_bytes else sys.maxsize
-        self.tokens = self._last_known
-        """The limit. It is lifted while the master does not tell its size."""
+        self._memory_bytes = memory_bytes
+        self._is_lifted = False
+        self._block_bytes: float = self._plan.stored_bytes
+        self._packed_shares: dict[int, float] = {}
         self._has_warned = False
 
-    def _tokens_in(self, memory_bytes: float) -> int:
-        return self._plan.end(int(LEFT_AFTER_EVICTION * memory_bytes / self._plan.stored_bytes))
+    @property
+    def tokens(self) -> int:
+        """The limit. It is lifted while the master does not tell its size."""
+        return sys.maxsize if self._is_lifted else self._last_known
+
+    @property
+    def _last_known(self) -> int:
+        if not self._memory_bytes:
+            return sys.maxsize
+        return self._plan.end(int(LEFT_AFTER_EVICTION * self._memory_bytes / self._block_bytes))
+
+    def hear(self, packed_shares: Iterable[tuple[int, float]]) -> None:
+        """What ranks have measured replaces the estimate, because one block too many would cost the whole prompt."""
+        for rank, share in packed_shares:
+            self._packed_shares[rank] = share
+            self._block_bytes = replace(self._plan, packs=False).stored_bytes * fmean(self._packed_shares.values())
 
     def arrived(self, request: "Request") -> None:
         """The store may have grown, so each request above the limit lets a thread ask the master again."""
@@ -56,10 +73,10 @@ class SaveLimit:
 
     def _read(self) -> None:
         space = self._read_space()
-        if space is None or "disk" in space.used:  # Mooncake's SSD tier takes what the memory loses
-            self.tokens = sys.maxsize
-        else:
-            self.tokens = self._last_known = self._tokens_in(space.capacity["memory"])
+        has_size = space is not None and "disk" not in space.used  # Mooncake's SSD tier takes what the memory loses
+        if space is not None and has_size:
+            self._memory_bytes = space.capacity["memory"]
+        self._is_lifted = not has_size
 
     def count_skipped(self, wanted_tokens: int) -> None:
         """A request has ended. Without the limit, it would have saved so many tokens."""

@@ -342,11 +342,11 @@ class Settings:
         group=Group.TRANSFERS,
         hits=Hits.KEPT,
     )
-    compression: Literal["off", "zstd"] = setting(
-        "off",
-        config_values.choice("off", "zstd"),
-        "`zstd` [compresses the stored KV](docs/guides/storage.md#compression) losslessly. Turn it on if memory is "
-        "tighter than CPU time.",
+    compression: Literal["auto", "off", "zstd"] = setting(
+        "auto",
+        config_values.choice("auto", "off", "zstd"),
+        "`auto` [packs bf16 KV](docs/guides/storage.md#packing) losslessly. `off` stores plain objects, which saves CPU "
+        "time. `zstd` packs like `auto`, and also loads what that value has stored up to release 0.9.0.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )

@@ -10,8 +10,9 @@ import torch
 from kvledger.cache.floats import Floats
 from kvledger.cipher import Cipher
 from kvledger.errors import ConfigError, ProtocolError
-from kvledger.keys import KeySpace
+from kvledger.keys import ENCRYPTED, PACKED, KeySpace
 from kvledger.local_store.shared_memory import SharedMemory
+from kvledger.mooncake.buffers import Buffers
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.encrypted import EncryptedClient
 from kvledger.mooncake.placement import Placement
@@ -33,6 +34,7 @@ from kvledger.worker.memory.head_layouts import HeadsByLayer, HeadsFirst
 from kvledger.worker.memory.layout import DEVICE_BYTES, CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.packing import Packer
 from kvledger.worker.memory.streams import CopyStreams, stream_count
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.last_layer import LastLayer
@@ -151,6 +153,7 @@ class RankParts:
         if self.storage.is_direct:
             nan_checks = {}
         shard, integrity = self.rank // self.replicas, self.settings.integrity
+        one_pass = {} if self.storage.is_direct else self._one_pass(layouts)
         return RankObjects(
             layouts=layouts,
             checksum=make_checksum(self.keys, shard, integrity),
@@ -163,7 +166,8 @@ class RankParts:
             rank=self.rank,
             replicas=self.replicas,
             state_groups=self.state_groups,
-            one_pass={} if self.storage.is_direct else self._one_pass(layouts),
+            one_pass=one_pass,
+            packers=self._packers(layouts, one_pass, floats),
             nan_checks=nan_checks,
             last_layers={layout: LastLayer.of(layout, check.layer, floats) for layout, check in nan_checks.items()},
         )
@@ -173,6 +177,22 @@ class RankParts:
         for group, layout in layouts.items():
             if isinstance(made := OnePass.of(layout), Unusable):
                 logger.info("rank %d, cache group %d: copies are slower, because %s", self.rank, group, made.why)
+            else:
+                found[layout] = made
+        return found
+
+    def _packers(
+        self, layouts: Mapping[int, CacheLayout], one_pass: Mapping[CacheLayout, OnePass], floats: Mapping[str, Floats]
+    ) -> dict[CacheLayout, Packer]:
+        if self.keys.format not in (PACKED, ENCRYPTED) or self.settings.compression == "off":
+            return {}
+        found = {}
+        for group, layout in layouts.items():
+            types = {floats[one.name].dtype if one.name in floats else one.tensor.dtype for one in layout.layers}
+            if torch.bfloat16 not in types or layout not in one_pass:
+                continue
+            if isinstance(made := one_pass[layout].packer(), Unusable):
+                logger.info("rank %d, cache group %d: objects are not packed, because %s", self.rank, group, made.why)
             else:
                 found[layout] = made
         return found
@@ -193,7 +213,7 @@ class RankParts:
         return RankContext(
             ledger=self.ledger,
             objects=objects,
-            store=StoreBatches(calls),
+            store=StoreBatches(calls, Buffers(settings.quarantine_s, self.clock)),
             store_health=self.health,
             shared=SharedReads(calls, self.locations),
             tiers=self.watched_tiers,
@@ -218,10 +238,11 @@ class RankParts:
                 layout.describe(),
             )
             logger.info(
-                "kvledger rank %d: cache group %d uses %s transfers%s, with %s",
+                "kvledger rank %d: cache group %d uses %s transfers%s, with %s; it stores %s objects",
                 self.rank,
                 group,
                 "direct" if self.storage.is_direct else "staged",
                 " that copy and check in one pass" if layout in objects.one_pass else "",
                 f"a scan for NaN in {nan_check.layer}" if nan_check else "no scan for NaN",
+                "packed" if layout in objects.packers else "plain",
             )

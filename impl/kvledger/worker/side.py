@@ -39,6 +39,8 @@ AFTER_LOAD_S = 0.05
 IDLE_WAIT_S = 5e-3
 """Longest wait for a report in a step without a forward. vLLM makes such steps back to back while a transfer is all that
 it waits for, and each takes the interpreter away from the transfer's thread. A new request may wait so long."""
+SHARE_STEP = 0.005
+"""The scheduler side hears of no smaller change in the size of packed objects."""
 
 
 @dataclass(slots=True)
@@ -69,6 +71,8 @@ class StepResults:
     """The samples that the scheduler side has asked for."""
     nan_blocks: list[tuple[int, int]] = field(default_factory=list)
     """Each save that has found NaN, and the block's position. This is sent no later than the block's release."""
+    packed_shares: list[tuple[int, float]] = field(default_factory=list)
+    """This rank, and what is left of its objects after packing. It comes with a report, if it has changed."""
 
     @property
     def concern_the_scheduler_side(self) -> bool:
@@ -118,6 +122,7 @@ class RankSide:
         """Loads that vLLM waits for, and when each is given up at the earliest; the earliest first."""
         self._load_ended_at = -math.inf
         self._given_up: set[int] = set()
+        self._told_share = 0.0
         self._results = StepResults()
         self._told_problems: frozenset[state.Problem] | None = None
         self._closed = False
@@ -359,9 +364,17 @@ class RankSide:
                 self._tell_ended(report)
         while self.parts.nan_blocks:
             self._results.nan_blocks.append(self.parts.nan_blocks.popleft())
+        if self._results.reports:
+            self._tell_packed_share()
         results = self._results
         self._results = StepResults()
         return results
+
+    def _tell_packed_share(self) -> None:
+        share = self._threads.save.context.objects.packed_share
+        if share is not None and abs(share - self._told_share) > SHARE_STEP:
+            self._told_share = share
+            self._results.packed_shares.append((self._rank, share))
 
     def _tell_ended(self, report: Report) -> None:
         """Add the end of a load to the results for vLLM."""

@@ -61,7 +61,8 @@ class EncryptedRun(Run):
 
     def _keys_and_store(self):
         compresses = self.rng.random() < 0.4
-        store = EncryptedStore(self, self._format(compresses), self.rng.choice([0.01, 0.01, 0.05, 0.2]), compresses)
+        number = self._format(compresses)
+        store = EncryptedStore(self, number, self.rng.choice([0.01, 0.01, 0.05, 0.2]), number == COMPRESSED)
         return store.keys, store
 
     def _format(self, compresses):

@@ -17,8 +17,8 @@ from kvledger.cipher import NONCE_BYTES, SALT_BYTES, TAG_BYTES
 from kvledger.keys import CHECKED, ENCRYPTED, OLD_SECRET, Form
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
-from kvledger.worker.memory.compression import pack
 from tests.formal.schedules.store import BLOCKS, ENCRYPTED_KEYS, SECRETS, Store, key_and_name, kv
+from tests.support.zstd import compress
 
 FORGERY_ODDS, OLD_SECRET_ODDS = 0.3, 0.3
 PIECE_BYTES = 96
@@ -43,7 +43,7 @@ def content(data, key, *, compressed, sums=True) -> bytes:
     checksum = make_checksum(ENCRYPTED_KEYS[CHECKED], 0, "on")
     row = np.frombuffer(data + bytes(checksum.trailer_bytes), np.uint8).copy()
     (checksum if sums else checksum.without_sums()).sign(row, key)
-    return row[: pack(row) if compressed else len(row)].tobytes()
+    return row[: compress(row) if compressed else len(row)].tobytes()
 
 
 def _xor(first, second) -> bytes:

@@ -189,10 +189,10 @@ class Recorder:
         self._filled(address, block_of(key), self.run.store.content(block_of(key)))
         return size
 
-    def _load_rows(self, real, objects, slot, checksum, keys):
-        right = real(objects, slot, checksum, keys)
-        for row, block in enumerate(map(block_of, keys)):
-            self._filled(slot.pointer(row)[0], block, kv(block))
+    def _load_rows(self, real, objects, rows, checksum, keys, **options):
+        right = real(objects, rows, checksum, keys, **options)
+        for address, block in zip(rows, map(block_of, keys), strict=True):
+            self._filled(address, block, kv(block))
         return right
 
     def _gather(self, address, real, blocks, *arguments):

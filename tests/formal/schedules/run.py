@@ -17,6 +17,7 @@ from functools import partial
 from types import SimpleNamespace
 from unittest import mock
 
+import numpy as np
 import torch
 
 from harness.ranks import BareRank
@@ -26,6 +27,7 @@ from kvledger.local_store.encrypted_memory import EncryptedMemory
 from kvledger.mooncake.encrypted import encrypted
 from kvledger.protocol import Job, Kind
 from kvledger.runtime.faults import Faults
+from kvledger.runtime.scratch import MEMORY
 from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
 from kvledger.worker import parts as rank_parts
@@ -53,6 +55,7 @@ from tests.formal.schedules.store import (
 )
 from tests.formal.schedules.turns import Turns
 from tests.support.watched import for_rank
+from tests.support.zstd import compress
 
 IN_TRANSFER = """base load.into_blocks load.loads load.pieces load.queue load_times locked_ledger save.direct send_queue
 save.staged threads.base threads.direct threads.readers threads.staged store.batches store.locations store.shared tier_reads"""
@@ -93,6 +96,10 @@ class Forward(Fence):
     def wait(self, timeout_s):
         if not self.done and not self.turns.wait(self.passed, timeout_s):
             raise FenceTimeoutError("the forward is late")
+
+
+def _compress_at(address, _key):
+    return compress(np.frombuffer(MEMORY[address : address + ROW_BYTES], np.uint8))
 
 
 def _threads_with(folder, settings, budget, context, *arguments, **options):
@@ -193,7 +200,6 @@ class Run:
         return replace(
             SETTINGS,
             transfer_mode="direct" if self.direct else "staged",
-            compression="zstd" if self.store.compresses else "off",
             staging_bytes=2 * self.rng.choice([4, ROWS_PER_AREA]) * self.row_bytes,
             max_batch_bytes=self.batch_rows * self.row_bytes,
             transfer_timeout_s=60.0 if self.direct else TRANSFER_TIMEOUT_S,  # direct: nothing may outlast this bound
@@ -227,6 +233,9 @@ class Run:
         yield around(CacheLayout, "clear", self._slow_clear)
         yield around(Faults, "record", self._fault)
         yield around(Faults, "raised", self._raised)
+        if self.store.compresses:  # these blocks are too small to pack, so zstd makes objects that shrink in their rows
+            packer = SimpleNamespace(pack=_compress_at, share=None)
+            yield mock.patch.object(rank_parts.RankParts, "_packers", lambda _, layouts, *__: {layouts[0]: packer})
         if self.mode == "as on a GPU":
             yield mock.patch.object(OnePass, "reaches_blocks", False)
             yield mock.patch("kvledger.worker.transfer.load.loads.LONG_COPIES", 1)  # so that a few rows are long

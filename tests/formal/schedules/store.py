@@ -21,8 +21,8 @@ from kvledger.mooncake.client import NOWHERE, Location
 from kvledger.mooncake.codes import Code
 from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
-from kvledger.worker.memory.compression import pack
 from tests.formal.schedules.turns import Socket
+from tests.support.zstd import compress
 
 BLOCKS, KV_BYTES, ROW_BYTES = 48, 256, 256 + 16
 PLACE_BYTES = 2 * ROW_BYTES
@@ -64,7 +64,7 @@ def right_object(block, number, *, direct) -> bytes:
     name = keys.form._replace(of=1).keys(keys, [bytes([block])], shard=0, epoch="")
     checksum.write(row[:, KV_BYTES:] if direct else row, name)
     data = row[0].numpy()
-    return data[: pack(data) if number == COMPRESSED else len(data)].tobytes()
+    return data[: compress(data) if number == COMPRESSED else len(data)].tobytes()
 
 
 @functools.cache

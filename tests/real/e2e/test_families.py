@@ -22,7 +22,7 @@ NEW_TOKENS = 200  # beyond each window
     ("family", "flags", "variables"),
     [
         pytest.param("gemma3", [], {"PYTHONOPTIMIZE": "1"}, id="gemma3-without-asserts"),
-        pytest.param("granite4", ["--compression", "zstd"], {}, id="granite4-compressed"),
+        pytest.param("granite4", ["--compression", "off"], {}, id="granite4-not-packed"),
     ],
 )
 def test_family(family: str, flags: list[str], variables: dict[str, str], tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ SETTINGS = {
     "secret_file": (0.15, ["secret"]),
     "store_secret": (0.35, ["off", "secret", "rotated", "rotated"]),
     "record_dir": (0.3, ["records"]),
-    "compression": (0.1, ["zstd"]),
+    "compression": (0.15, ["off", "off", "zstd"]),
     "transfer_mode": (0.2, ["direct"]),
     "integrity": (0.1, ["off"]),
     "shared_memory": (0.1, [False]),

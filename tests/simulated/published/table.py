@@ -59,6 +59,8 @@ def _sizes_row(recipe: Deployment, report: Report) -> dict[str, Any]:
     kv_type = MODELS[recipe.model].get("only_kv_type", "bf16") if recipe.kv_type == "auto" else recipe.kv_type
     token_bytes, state_bytes = stored_bytes(report)
     row = {"name": recipe.model, "kv_type": kv_type, "served_with": _served_with(replace(recipe, kv_type=kv_type))}
+    if kv_type == "bf16" and any(group["kind"] == "window" for group in report.get("stored", [])):
+        row["has_windows"] = True
     return row | {"token_bytes": token_bytes, "state_bytes": state_bytes}
 
 

@@ -7,20 +7,20 @@ import json
 import os
 import random
 import tempfile
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import numpy
 from vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.connector import MooncakeStoreConnector
 from vllm.v1.kv_cache_interface import KVCacheGroup, MambaSpec
 
 from kvledger.cache.floats import plain_floats
 from kvledger.cache.plan import plan_groups
 from kvledger.cache.shared_heads import share_heads
-from kvledger.cli.stored import sizes
 from kvledger.errors import ConfigError
 from kvledger.identity.foreign_code import foreign_code
 from kvledger.identity.namespace import namespace_facts
@@ -30,6 +30,7 @@ from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.worker.memory.packing import Header
 from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.published.catalog import ENGRAM, MODELS, Deployment
 from tests.simulated.published.engine import Engine, child_of
@@ -60,7 +61,7 @@ def run_trial(deployment: Deployment) -> dict[str, Any]:
 
 def store_a_prompt(deployment: Deployment, config: dict[str, Any] | None = None) -> dict[str, Any]:
     """Only the first step of a trial. `config` replaces the config.json of the deployment's model."""
-    objects = Objects()
+    objects, hidden = Objects(), HiddenObjects()
     objects.remove("kvl")
     with tempfile.TemporaryDirectory() as folder:
         if config:
@@ -69,7 +70,7 @@ def store_a_prompt(deployment: Deployment, config: dict[str, Any] | None = None)
         engine = Engine(model)
         engine.ask(random.Random(0).choices(range(100, 9000), k=_prompt_tokens(model, engine)))
         keys = objects.keys_by_group()
-        return {"stored": [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]}
+        return {"stored": [_stored_group(model, engine, objects, hidden, group, keys[group]) for group in sorted(keys)]}
 
 
 def hit_once(
@@ -214,7 +215,9 @@ class Objects:
 
     def blocks(self) -> Iterator[tuple[str, bytes]]:
         """The name and the stored bytes of each block's object. A full store may evict an object meanwhile."""
-        names = [name for group in self.keys_by_group().values() for name in group]
+        return self._read([name for group in self.keys_by_group().values() for name in group])
+
+    def _read(self, names: list[str]) -> Iterator[tuple[str, bytes]]:
         for name, (_, size, _) in zip(names, self._client.locate(names), strict=True):
             row = ctypes.create_string_buffer(size)
             if size and self._client.get([name], [[ctypes.addressof(row)]], [[size]]) == [size]:
@@ -223,9 +226,14 @@ class Objects:
     def put(self, name: str, data: bytes) -> bool:
         return put_bytes(self._client, [name], data) == [0]
 
-    def total_bytes(self, keys: list[str]) -> int:
-        batches = (keys[start : start + KEYS_PER_QUERY] for start in range(0, len(keys), KEYS_PER_QUERY))
-        return sum(sum(sizes("127.0.0.1", self._port, batch).values()) for batch in batches)
+    def plain_bytes(self, names: list[str], hidden: HiddenObjects) -> int:
+        """The size of one group's objects before packing and encryption. Marks do not pack as real KV does."""
+        total, counts = 0, Counter(parse_key(name).shard for name in names)
+        for name, data in self._read(list({parse_key(name).shard: name for name in names}.values())):
+            content = numpy.frombuffer(hidden.plain_bytes(name, data), numpy.uint8)
+            header = Header.in_object(content)
+            total += counts[parse_key(name).shard] * (header.stored_sizes.stop if header else len(content))
+        return total
 
     def remove(self, prefix: str) -> None:
         if (code := self._client.remove_by_prefix(prefix, force=True)) < 0:
@@ -246,7 +254,7 @@ def _converse(model: Model, engine: Engine, objects: Objects) -> dict[str, Any]:
     prompt = tokens(_prompt_tokens(model, engine))
     answers = {"computed": engine.ask(prompt)}
     keys = objects.keys_by_group()
-    stored = [_stored_group(model, engine, objects, group, keys[group]) for group in sorted(keys)]
+    stored = [_stored_group(model, engine, objects, hidden, group, keys[group]) for group in sorted(keys)]
     answers["own_hit"] = engine.ask(prompt + tokens(TURN_TOKENS))
     engine.forget()
     if disk_dir:
@@ -287,7 +295,9 @@ def _prompt_tokens(model: Model, engine: Engine) -> int:
     return full_blocks * engine.block_size + TURN_TOKENS
 
 
-def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, keys: list[str]) -> dict[str, Any]:
+def _stored_group(
+    model: Model, engine: Engine, objects: Objects, hidden: HiddenObjects, number: int, keys: list[str]
+) -> dict[str, Any]:
     """What the store has of one cache group."""
     blocks = len({parse_key(key).block_hash for key in keys})
     return {
@@ -298,7 +308,7 @@ def _stored_group(model: Model, engine: Engine, objects: Objects, number: int, k
         "formats": sorted({key.partition("@")[0] for key in keys}),
         "namespaces": sorted({key.split("@")[1] for key in keys}),
         "objects": len(keys),
-        "bytes": objects.total_bytes(keys),
+        "bytes": objects.plain_bytes(keys, hidden),
     }
 
 

@@ -24,7 +24,7 @@ from vllm.v1.core import kv_cache_utils
 
 from kvledger.identity.model import model_facts
 from kvledger.identity.namespace import build_keys, engine_facts, namespace_facts
-from kvledger.keys import COMPRESSED, Heads, KeySpace, fingerprint
+from kvledger.keys import CHECKED, COMPRESSED, PACKED, Heads, KeySpace, fingerprint
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.storage import Storage
@@ -176,7 +176,7 @@ def test_facts_of_a_draft_model(own):
     [
         ((1,), {"cache_prefix": "p", "read_format_1": True}, {"group": 1, "cache_prefix": "p", "reads_old": True}),
         ((0, 1), {"read_format_1": False}, {"group": None}),
-        ((0,), {"compression": "zstd", "read_format_1": False}, {"format": COMPRESSED}),
+        ((0,), {"compression": "zstd", "read_format_1": False}, {"also_reads": (COMPRESSED,)}),
         ((0,), {"compression": "zstd", "read_format_1": False} | DIRECT, {}),
         ((0,), {"integrity": "off", "read_format_1": False}, {"format": 0, "reads_old": True}),
         ((0,), {"tenant_id": "team-a", "read_format_1": False}, {"tenant": "-t647918a08d2ff95d"}),
@@ -185,6 +185,22 @@ def test_facts_of_a_draft_model(own):
 def test_the_key_space_follows_groups_and_settings(groups, settings, expected):
     given = engine(groups=groups, settings=settings, heads=Heads(2, 1))
     assert keys_of(*given) == KeySpace(namespace=fingerprint(namespace_facts(*given)), heads=Heads(2, 1), **expected)
+
+
+@pytest.mark.parametrize(
+    ("kv_type", "settings", "formats"),
+    [
+        ("bfloat16", {}, [PACKED, CHECKED]),
+        ("bfloat16", {"compression": "zstd"}, [PACKED, COMPRESSED, CHECKED]),
+        ("bfloat16", {"compression": "off"}, [CHECKED, PACKED]),
+        ("bfloat16", DIRECT, [CHECKED]),
+        ("bfloat16", {"integrity": "off"}, [0, 1]),
+        ("fp8", {}, [CHECKED]),
+    ],
+)
+def test_the_formats_that_an_engine_writes_and_reads(kv_type, settings, formats):
+    keys = keys_of(*engine(settings=settings, cache={"cache_dtype": kv_type}))
+    assert [form.format for form in keys.forms(1)] == formats
 
 
 def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplog):

@@ -20,11 +20,11 @@ from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.checksum import make_checksum
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.threads.base import TransferThreads
 from tests.support.clock import FakeClock
 from tests.support.ledgers import make_job, queue
+from tests.support.zstd import compress
 
 SETTINGS = load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "8KiB", "transfer_timeout_s": 10}, {})
 DIRECT = replace(SETTINGS, transfer_mode="direct")
@@ -51,7 +51,7 @@ def objects(*blocks: int, shards: int = 1, old: bool = False, number: int = 2) -
         for block in blocks:
             row = torch.cat([cache[block].flatten(), torch.zeros(checksum.trailer_bytes, dtype=torch.uint8)])
             checksum.write(row[None], [f"kvl{number}@n.e@r0of1@g0@{block:02x}"])
-            row = row[: pack(row.numpy())] if number == 3 else row
+            row = row[: compress(row.numpy())] if number == 3 else row
             found[keys.object_key(shard=shard, name=bytes([block]), epoch="e")] = bytes(row.tolist())
     return found
 
@@ -77,7 +77,9 @@ class Rank:
             2, self.context.objects.checksum.trailer_bytes + (0 if direct else self.layout.object_bytes + 16)
         )
 
-    def _build(self, settings: Settings, layers: list[torch.Tensor], shards: int, **key_fields: Any) -> None:
+    def _build(
+        self, settings: Settings, layers: list[torch.Tensor], shards: int, shard: int = -1, **key_fields: Any
+    ) -> None:
         self.clock = FakeClock()
         self.backend = MemoryStore()
         self.store = faulty(self.backend)
@@ -92,7 +94,7 @@ class Rank:
                 self.store,
                 caches,
                 8,
-                rank=shards - 1,
+                rank=shard % shards,
                 clock=self.clock,
                 health=self.health,
             )

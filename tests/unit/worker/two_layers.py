@@ -10,13 +10,13 @@ from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.keys import COMPRESSED, RETIRED, Form
 from kvledger.worker.memory.checksum import ALL_BITS
-from kvledger.worker.memory.compression import pack
+from tests.support.zstd import compress
 from tests.unit.worker.ranks import SETTINGS, Rank
 
 KV = np.random.default_rng(0).integers(1, 256, (2, 8, 4, 1, 128), np.uint8)
 """Two layers of eight blocks of four heads. The even blocks compress."""
 KV[:, ::2, ..., 1::2] = 63
-WAYS = ("loop", "loop as beside a GPU", "loop with unaligned rows", "PyTorch")
+WAYS = ("loop", "loop as beside a GPU", "PyTorch")
 OWN = Form()
 
 
@@ -35,7 +35,7 @@ def stored(
         heads = slice(shard * 4 // shards, (shard + 1) * 4 // shards)
         data = (kv[:, heads] if by_layer else kv[:, heads].swapaxes(0, 1)).tobytes()
         row = np.frombuffer(data if form.format == RETIRED else data + b"".join(entries[heads]), np.uint8).copy()
-        size = pack(row) if form.format == COMPRESSED else len(row)
+        size = compress(row) if form.format == COMPRESSED else len(row)
         found[f"kvl{form.format}@n.e@r{shard}of{shards}@g0@{block:02x}"] = row[:size].tobytes()
     return found
 
@@ -52,8 +52,7 @@ class TwoLayerRank(Rank):
         self.layout.via_buffer = way == "loop as beside a GPU"
         if way == "PyTorch":
             self.context.objects.one_pass.clear()
-        beside_kv = 40 if way == "loop with unaligned rows" else 64
-        self._add_staging(4, row_bytes or self.layout.object_bytes + beside_kv)
+        self._add_staging(4, row_bytes or self.layout.object_bytes + 64)
 
     def loaded(self) -> set[int]:
         """The blocks that have their KV. All other blocks must be empty."""

@@ -16,8 +16,6 @@ from kvledger.scheduler.request_log.format import Facts
 
 USABLE = {"memory": 0.85, "disk": 0.96}
 """The share of a tier that holds whole prompts. The master evicts 3 % when the memory is 86.5 % full."""
-COMPRESSION_GAIN = 1.45
-"""With `compression`, a store holds so many times as much bf16 KV (`./dev bench compression`)."""
 DAY_S = 86_400
 
 Play = Callable[[Cache | WriteBackStore], None]

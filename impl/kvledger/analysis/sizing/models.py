@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from kvledger.analysis.sizing.shapes import UnknownShapeError, kv_type_of, sizes_of
+from kvledger.cache.packed_size import GAIN
 from kvledger.errors import KvledgerError
 
 MEASURED = Path(__file__).with_name("models.json")
@@ -51,6 +52,19 @@ class ModelSizes(msgspec.Struct, frozen=True):
     token_bytes: int
     state_bytes: int
     kv_type: str
+    has_windows: bool = False
+    """Whether `state_bytes` are KV, and not a recurrent state."""
+
+    @property
+    def packs(self) -> bool:
+        return self.kv_type == "bf16"
+
+    def as_stored(self) -> "ModelSizes":
+        """The sizes in the store of an engine with default settings."""
+        if not self.packs:
+            return self
+        state_bytes = round(self.state_bytes / GAIN) if self.has_windows else self.state_bytes
+        return msgspec.structs.replace(self, token_bytes=round(self.token_bytes / GAIN), state_bytes=state_bytes)
 
 
 def model_sizes(name: str, kv_cache_dtype: str | None = None) -> ModelSizes:
@@ -106,12 +120,13 @@ def _from_config(name: str, path: Path, kv_type: str | None, rows: list[ModelSiz
         if not chosen or chosen == "auto":
             chosen = kv_type_of(config, _read(name, beside) if beside.exists() else {})
             kv_type = "fp8" if chosen == "fp8" else kv_type
-        token_bytes, state_bytes = sizes_of(config, chosen)
+        token_bytes, state_bytes, has_windows = sizes_of(config, chosen)
     except UnknownShapeError as error:
         if rows:
             return _choose(name, rows, kv_type)
         raise ModelError(name, f"has no sure sizes, because {error}") from error
-    return ModelSizes(name, f"{chosen.upper()} KV, no draft, by its config.json", token_bytes, state_bytes, chosen)
+    served_with = f"{chosen.upper()} KV, no draft, by its config.json"
+    return ModelSizes(name, served_with, token_bytes, state_bytes, chosen, has_windows)
 
 
 def _read(name: str, path: Path) -> dict[str, Any]:

@@ -38,8 +38,8 @@ def kv_type_of(config: Config, quantization_file: Config) -> str:
     raise UnknownShapeError(f"its checkpoint quantizes the KV cache as {scheme!r}")
 
 
-def sizes_of(config: Config, kv_type: str) -> tuple[int, int]:
-    """The bytes of a token and of a prompt's end, for all ranks together. Raises UnknownShapeError."""
+def sizes_of(config: Config, kv_type: str) -> tuple[int, int, bool]:
+    """The plain bytes of a token and of a prompt's end on all ranks, and whether that end has windows. Raises UnknownShapeError."""
     config = _part(config, "text_config") or config
     architecture = str(config.get("model_type"))
     if architecture not in ARCHITECTURES:
@@ -53,8 +53,8 @@ def sizes_of(config: Config, kv_type: str) -> tuple[int, int]:
     token_bytes = layers[FULL] * _numbers(config, FULL) * NUMBER_BYTES[kv_type]
     if layers[WINDOW]:
         window_bytes = _count(config, "sliding_window") * _numbers(config, WINDOW) * NUMBER_BYTES[kv_type]
-        return token_bytes, layers[WINDOW] * window_bytes
-    return token_bytes, layers[STATE] * _state_bytes(config) if layers[STATE] else 0
+        return token_bytes, layers[WINDOW] * window_bytes, True
+    return token_bytes, layers[STATE] * _state_bytes(config) if layers[STATE] else 0, False
 
 
 def _layers(config: Config, other: str) -> Counter[str]:

@@ -68,7 +68,7 @@ def _draw_hit_rates(report: Report, axes: Axes) -> None:
         todays_sizes, hit_rates = zip(*_todays_points(report), strict=True)
         axes.plot(todays_sizes, hit_rates, "*", color=TODAY, markersize=15, label="current size")
         if (compressed := today.hit_rate_with_compression) is not None:
-            axes.plot(today.bytes, 100 * compressed, "^", color="#8b5fbf", label="with compression")
+            axes.plot(today.bytes, 100 * compressed, "^", color="#8b5fbf", label="with packing")
     axes.set(ylabel="hit rate, % of prompt tokens", ylim=(-3, 103))
 
 

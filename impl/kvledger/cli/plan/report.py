@@ -8,10 +8,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from kvledger.analysis.sizing.fleet import COMPRESSION_GAIN, Fleet
+from kvledger.analysis.sizing.fleet import Fleet
 from kvledger.analysis.sizing.period import Gap
 from kvledger.analysis.sizing.routing import Routing
 from kvledger.analysis.sizing.trace import Progress
+from kvledger.cache.packed_size import GAIN
 from kvledger.cli.plan.scenario import Scenario
 from kvledger.scheduler.request_log.format import Facts
 
@@ -62,7 +63,7 @@ class Today:
     hit_rate_without_disk: float
     hit_rate_with_twice_the_size: float
     hit_rate_with_compression: float | None
-    """None if the engines compress already."""
+    """None if the engines pack already."""
     written_bytes_per_day: float | None
     saved_tokens_per_second: float | None
     memory_read_bytes_per_second: float | None
@@ -210,7 +211,7 @@ def _today(fleet: Fleet, facts: Facts) -> Today | None:
         hit_rate_with_write_back=back,
         hit_rate_without_disk=outcome_of("memory", facts.memory_bytes).hit_rate,
         hit_rate_with_twice_the_size=outcome_of(tier, 2 * size).hit_rate,
-        hit_rate_with_compression=None if facts.compressed else outcome_of(tier, COMPRESSION_GAIN * size).hit_rate,
+        hit_rate_with_compression=None if facts.compressed else outcome_of(tier, GAIN * size).hit_rate,
         written_bytes_per_day=outcome.written_bytes_per_day,
         saved_tokens_per_second=outcome.saved_tokens_per_s,
         memory_read_bytes_per_second=outcome.memory_reads.mean,

@@ -13,6 +13,7 @@ from kvledger.analysis.sizing.period import Period
 from kvledger.analysis.sizing.routing import Routing, route
 from kvledger.analysis.sizing.trace import Progress, Trace
 from kvledger.analysis.sizing.traffic import Traffic
+from kvledger.cache.packed_size import GAIN
 from kvledger.cli import units
 from kvledger.cli.common import error_console, fail
 from kvledger.scheduler.request_log.format import Facts
@@ -102,7 +103,8 @@ class Scenario:
         if not facts.token_bytes and not facts.state_bytes:  # an engine that has not written anything back yet
             facts = replace(facts, token_bytes=max((one.token_bytes for one in self._trace.facts.values()), default=0))
         if question.model is not None:
-            facts = replace(facts, token_bytes=question.model.token_bytes, state_bytes=question.model.state_bytes)
+            model = question.model.as_stored()
+            facts = replace(facts, token_bytes=model.token_bytes, state_bytes=model.state_bytes, compressed=model.packs)
         given = {name: getattr(question, name) for name in ("token_bytes", "state_bytes", "memory_bytes", "disk_bytes")}
         facts = replace(facts, **{name: size for name, size in given.items() if size is not None})
         if not facts.token_bytes and not facts.state_bytes:
@@ -111,8 +113,16 @@ class Scenario:
             )
         if question.cache_bytes is None:
             return facts
+        # An engine's own cache holds plain KV.
+        gain = GAIN if facts.compressed else 1.0
+        token_bytes, state_bytes = gain * facts.token_bytes, facts.state_bytes
+        if question.model is not None:
+            token_bytes, state_bytes = question.model.token_bytes, question.model.state_bytes
         return replace(
-            facts, cache_size=question.cache_bytes, cache_per_token=facts.token_bytes, cache_per_state=facts.state_bytes
+            facts,
+            cache_size=question.cache_bytes,
+            cache_per_token=token_bytes if question.token_bytes is None else question.token_bytes,
+            cache_per_state=state_bytes if question.state_bytes is None else question.state_bytes,
         )
 
 

@@ -120,7 +120,7 @@ def _legend(report: Report) -> Iterator[str]:
     if not all(row.fills for row in report.sizes):
         yield "* The requests do not fill this size. A longer period may show more hits."
     if report.today is None:
-        yield "Add your current sizes with --memory and --disk to see the gain from each tier, twice the size, or compression."
+        yield "Add your current sizes with --memory and --disk to see the gain from each tier, twice the size, or packing."
 
 
 def _today(report: Report, today: Today) -> Iterator[str]:
@@ -140,7 +140,7 @@ def _today(report: Report, today: Today) -> Iterator[str]:
         yield f"The current disk of {readable(today.disk_bytes)} adds no hits, because it is smaller than the memory."
     changes = {
         f"Twice the {today.tier}": today.hit_rate_with_twice_the_size,
-        "Compression of bf16 KV": today.hit_rate_with_compression,
+        "Packing of bf16 KV": today.hit_rate_with_compression,
     }
     for change, rate in changes.items():
         if rate is not None:

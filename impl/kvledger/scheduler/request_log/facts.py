@@ -1,4 +1,4 @@
-"""Measures the sizes that `kvledger plan` needs beside the requests. Only objects show padding, replicas and compression."""
+"""Measures the sizes that `kvledger plan` needs beside the requests. Only objects show padding, replicas and packing."""
 
 import contextlib
 from collections import Counter
@@ -29,7 +29,6 @@ class EngineFacts:
         self._client = client
         self._read_space = read_space
         self._disks = disks
-        self._is_compressed = context.settings.compression != "off"
         self._writes_back = context.writes_back
         self._block_bytes: dict[int, int] = {}  # by cache group
 
@@ -80,6 +79,6 @@ class EngineFacts:
             cache_per_state=state_blocks.total(),
             memory_bytes=capacities.get("memory", 0),
             disk_bytes=capacities.get("disk", 0),
-            compressed=self._is_compressed,
+            compressed=plan.packs,
             writes_back=self._writes_back,
         )

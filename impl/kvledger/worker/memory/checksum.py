@@ -20,7 +20,7 @@ from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
 from kvledger.keys import RETIRED, UNCHECKED, KeySpace
-from kvledger.worker.memory.compression import Row
+from kvledger.runtime.scratch import Row
 
 if TYPE_CHECKING:  # `kvledger secret adopt` checks objects without torch
     import torch

@@ -4,6 +4,8 @@ The loop reads 64 bytes (a *stripe*) into registers, writes the registers to the
 So the sum is of the very bytes that arrive, whatever another process does to the source meanwhile. And the sum costs no time,
 because the processor waits for memory anyway.
 
+A packed part is unpacked on its way, 4 KiB at a time (`pack_loop.py`). Its sum is that of the plain bytes.
+
 A call releases the GIL (`compiled.py`). The steps and numbers are those of the XXH3 specification
 for inputs above 240 bytes: https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md
 """
@@ -15,6 +17,7 @@ import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from string import Template
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +35,10 @@ SHORTEST_SUM = 256
 """XXH3 has other steps for inputs of up to 240 bytes."""
 PREFETCH_BYTES = 2048
 """The loop asks for its source so far ahead. The processor cannot guess where the next run begins."""
+UNPACKED_BYTES = 4096
+"""So many plain bytes come from one call of `Unpacking.function`."""
+PLAIN, MALFORMED = 0, -1
+"""In place of a part's packed size."""
 
 _SECRET = bytes.fromhex(
     "b8fe6c3923a44bbe7c01812cf721ad1cded46de9839097db7240a4a4b7b3671fcb79e64eccc0e578825ad07dccff7221"
@@ -50,7 +57,8 @@ _SOURCE = Template("""
 %Run = type {i64, i64, i64}
 
 define void @copy_all(i64 %sums_wanted, i64 %parts, i64 %runs, i64 %run_bytes, ptr %seeds, ptr %sums,
-                      ptr %source_table, ptr %source_bases, ptr %target_table, ptr %target_bases) {
+                      ptr %source_table, ptr %source_bases, ptr %target_table, ptr %target_bases,
+                      ptr %unpack, ptr %packed_sizes) {
 start:
   br label %each
 each:  ; Sum number n belongs to the part n % parts of its object.
@@ -62,8 +70,9 @@ each:  ; Sum number n belongs to the part n % parts of its object.
   %source_base = call i64 @item(ptr %source_bases, i64 %n)
   %target_base = call i64 @item(ptr %target_bases, i64 %n)
   %seed = call i64 @item(ptr %seeds, i64 %n)
+  %packed.at = getelementptr i64, ptr %packed_sizes, i64 %n
   %sum = call i64 @copy_part(i64 %runs, i64 %run_bytes, i64 %seed,
-                             ptr %sources, i64 %source_base, ptr %targets, i64 %target_base)
+                             ptr %sources, i64 %source_base, ptr %targets, i64 %target_base, ptr %unpack, ptr %packed.at)
   %sum.at = getelementptr i64, ptr %sums, i64 %n
   store i64 %sum, ptr %sum.at
   %n.next = add i64 %n, 1
@@ -81,7 +90,8 @@ define internal i64 @item(ptr %numbers, i64 %n) {
 }
 
 define internal i64 @copy_part(i64 %runs, i64 %run_bytes, i64 %seed,
-                               ptr %sources, i64 %source_base, ptr %targets, i64 %target_base) {
+                               ptr %sources, i64 %source_base, ptr %targets, i64 %target_base,
+                               ptr %unpack, ptr %packed.at) {
 start:  ; The seed changes the secret: it is added to each even word, and subtracted from each odd word.
   %secret = alloca <24 x i64>, align 64
   %seed.once = insertelement <24 x i64> poison, i64 %seed, i32 0
@@ -91,11 +101,17 @@ start:  ; The seed changes the secret: it is added to each even word, and subtra
   store <24 x i64> %seeded, ptr %secret
   %length = mul i64 %runs, %run_bytes
   %last_stripe = sub i64 %length, 64
-  br label %run
+  %unpacked = alloca [$unpacked_bytes x i8], align 64
+  %packed = load i64, ptr %packed.at
+  %is_packed = icmp ne i64 %packed, 0
+  %packed.end = add i64 %source_base, %packed
+  %is_refused = icmp slt i64 %packed, 0
+  br i1 %is_refused, label %malformed, label %run
 
 run:  ; Find the addresses of run number r, and of the run to prefetch.
   %r = phi i64 [0, %start], [%r.next, %run_done]
   %state.run = phi <8 x i64> [$first_state, %start], [%state.next, %run_done]
+  %cursor = phi i64 [%source_base, %start], [%cursor.next, %run_done]
   %source.row = getelementptr %Run, ptr %sources, i64 %r
   %source.run = load %Run, ptr %source.row
   %source.offset = extractvalue %Run %source.run, 0
@@ -103,8 +119,8 @@ run:  ; Find the addresses of run number r, and of the run to prefetch.
   %later.offset = extractvalue %Run %source.run, 2
   %source.skip = mul i64 %source_base, %source.scale
   %source.base = inttoptr i64 %source.skip to ptr
-  %source = getelementptr i8, ptr %source.base, i64 %source.offset
-  %later = getelementptr i8, ptr %source.base, i64 %later.offset
+  %source.plain = getelementptr i8, ptr %source.base, i64 %source.offset
+  %later.plain = getelementptr i8, ptr %source.base, i64 %later.offset
   %target.row = getelementptr %Run, ptr %targets, i64 %r
   %target.run = load %Run, ptr %target.row
   %target.offset = extractvalue %Run %target.run, 0
@@ -113,11 +129,28 @@ run:  ; Find the addresses of run number r, and of the run to prefetch.
   %target.base = inttoptr i64 %target.skip to ptr
   %target = getelementptr i8, ptr %target.base, i64 %target.offset
   %before = mul i64 %r, %run_bytes
+  %within = urem i64 %before, $unpacked_bytes
+  %is_used_up = icmp eq i64 %within, 0
+  %must_unpack = and i1 %is_packed, %is_used_up
+  br i1 %must_unpack, label %unpack_more, label %ready
+
+unpack_more:
+  %left = sub i64 %length, %before
+  %size = call i64 @llvm.umin.i64(i64 %left, i64 $unpacked_bytes)
+  %cursor.moved = call i64 %unpack(i64 %cursor, i64 %packed.end, i64 %size, ptr %unpacked)
+  %has_failed = icmp eq i64 %cursor.moved, 0
+  br i1 %has_failed, label %malformed, label %ready
+
+ready:  ; A packed part is copied from its unpacked bytes.
+  %cursor.next = phi i64 [%cursor, %run], [%cursor.moved, %unpack_more]
+  %source.unpacked = getelementptr i8, ptr %unpacked, i64 %within
+  %source = select i1 %is_packed, ptr %source.unpacked, ptr %source.plain
+  %later = select i1 %is_packed, ptr %source.unpacked, ptr %later.plain
   br label %stripe
 
 stripe:  ; Copy. `volatile` forbids the compiler to read the source a second time for the sum.
-  %i = phi i64 [0, %run], [%i.next, %stripe_done]
-  %state = phi <8 x i64> [%state.run, %run], [%state.next, %stripe_done]
+  %i = phi i64 [0, %ready], [%i.next, %stripe_done]
+  %state = phi <8 x i64> [%state.run, %ready], [%state.next, %stripe_done]
   %soon = getelementptr i8, ptr %later, i64 %i
   call void @llvm.prefetch.p0(ptr %soon, i32 0, i32 3, i32 1)
   %from = getelementptr i8, ptr %source, i64 %i
@@ -162,7 +195,15 @@ stripe_done:
 run_done:
   %r.next = add i64 %r, 1
   %more_runs = icmp ult i64 %r.next, %runs
-  br i1 %more_runs, label %run, label %merge
+  br i1 %more_runs, label %run, label %all_runs_done
+
+all_runs_done:
+  %has_rest = icmp ne i64 %cursor.next, %packed.end
+  br i1 %has_rest, label %malformed, label %merge
+
+malformed:
+  store i64 -1, ptr %packed.at
+  ret i64 0
 
 merge:  ; Multiply the words of state ^ key in pairs, fold each product of 128 bits to 64 bits, and add them all up.
   %merge_key.at = getelementptr i8, ptr %secret, i64 11
@@ -187,6 +228,7 @@ merge:  ; Multiply the words of state ^ key in pairs, fold each product of 128 b
   ret i64 $result
 }
 
+declare i64 @llvm.umin.i64(i64, i64)
 declare void @llvm.prefetch.p0(ptr, i32, i32, i32)
 declare i64 @llvm.vector.reduce.add.v4i64(<4 x i64>)
 $fence_declared
@@ -203,6 +245,7 @@ def source_text(machine: str, *, writes: bool = True, sums: bool = True) -> str:
     is_x86 = machine == "x86_64"
     return _SOURCE.substitute(
         secret=_vector(np.frombuffer(_SECRET, "<u8")),
+        unpacked_bytes=UNPACKED_BYTES,
         plus_minus=_vector([1, -1] * 12),
         first_state=_vector([_P32[2], *_P64[:4], _P32[1], _P64[4], _P32[0]]),
         low_half=_vector([2**32 - 1] * 8),
@@ -232,6 +275,10 @@ class Runs:
         self._offset_bits = int(np.bitwise_or.reduce(offsets, axis=None))
         self._scale_bits = int(np.bitwise_or.reduce(self.table[..., 1], axis=None))
 
+    def of_parts(self, first: int, count: int) -> "Runs":
+        offsets, scales, _ = np.moveaxis(self.table[first : first + count], -1, 0)
+        return Runs(offsets, scales, self.shape[-1])
+
     def are_summable(self) -> bool:
         """Whether the loop can sum these runs."""
         _, runs, run_bytes = self.shape
@@ -242,6 +289,15 @@ class Runs:
         lowest_scale_bit = self._scale_bits & -self._scale_bits
         base_bits = bases if isinstance(bases, int) else functools.reduce(operator.or_, bases.ravel().tolist(), 0)
         return (self._offset_bits | base_bits * lowest_scale_bit) % ALIGNMENT == 0
+
+
+class Unpacking(NamedTuple):
+    """Says which parts of a copy's source are packed. The base of such a part is the address of its packed bytes."""
+
+    function: int
+    """The address of `unpack_run`."""
+    sizes: Numbers
+    """For each part its packed size, or PLAIN. The loop skips a part that is MALFORMED, and marks each that it finds so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,9 +311,9 @@ class CopyLoop:
     """The compiled loop. Several threads may use it at once."""
 
     def __init__(self, cpu_features: str | None = None) -> None:
-        self._copy_all = Compiled(source_text(platform.machine()), "copy_all", 10, cpu_features)
-        self._sum_all = Compiled(source_text(platform.machine(), writes=False), "copy_all", 10, cpu_features)
-        self._only_copy = Compiled(source_text(platform.machine(), sums=False), "copy_all", 10, cpu_features)
+        self._copy_all = Compiled(source_text(platform.machine()), "copy_all", 12, cpu_features)
+        self._sum_all = Compiled(source_text(platform.machine(), writes=False), "copy_all", 12, cpu_features)
+        self._only_copy = Compiled(source_text(platform.machine(), sums=False), "copy_all", 12, cpu_features)
 
     def copy(
         self,
@@ -268,6 +324,7 @@ class CopyLoop:
         seeds: Sums,
         *,
         sums: bool = True,
+        packed: Unpacking | None = None,
     ) -> Sums:
         """Copy objects, and return their sums. Seeds and sums have a row for each object, and a column for each part.
 
@@ -281,11 +338,12 @@ class CopyLoop:
             raise ValueError(f"runs {source.shape} and {target.shape} do not fit each other")
         if not target.are_aligned(target_bases):
             raise ValueError(f"runs {target.shape} are not aligned to {ALIGNMENT} bytes")
-        return _run(self._copy_all if sums else self._only_copy, (source, source_bases), (target, target_bases), seeds)
+        loop = self._copy_all if sums else self._only_copy
+        return _run(loop, (source, source_bases), (target, target_bases), seeds, packed)
 
-    def sum(self, source: Runs, bases: Numbers, seeds: Sums) -> Sums:
+    def sum(self, source: Runs, bases: Numbers, seeds: Sums, packed: Unpacking | None = None) -> Sums:
         """Like `copy`, but without a target."""
-        return _run(self._sum_all, (source, bases), (source, bases), seeds)
+        return _run(self._sum_all, (source, bases), (source, bases), seeds, packed)
 
     def agrees_with_xxhash(self) -> bool:
         """Copies and sums bytes that end at, before and behind a scramble."""
@@ -302,17 +360,28 @@ class CopyLoop:
         return True
 
 
-def _run(loop: Compiled, sources: tuple[Runs, Numbers], targets: tuple[Runs, Numbers], seeds: Sums) -> Sums:
+def _run(
+    loop: Compiled, sources: tuple[Runs, Numbers], targets: tuple[Runs, Numbers], seeds: Sums, packed: Unpacking | None
+) -> Sums:
     (source, source_bases), (target, target_bases) = sources, targets
     parts, runs, run_bytes = source.shape
     if seeds.shape[1:] != (parts,) or not source.are_summable():
         raise ValueError(f"runs {source.shape} are too short, or do not fit the seeds {seeds.shape}")
-    numbers = np.empty((4, *seeds.shape), np.int64)
+    if packed and UNPACKED_BYTES % run_bytes:
+        raise ValueError(
+            f"runs of {run_bytes} bytes do not divide the {UNPACKED_BYTES} bytes that are unpacked at once"
+        )
+    numbers = np.zeros((5, *seeds.shape), np.int64)
     numbers[0], numbers[2], numbers[3] = seeds.view(np.int64), source_bases, target_bases
+    if packed:
+        numbers[4] = packed.sizes
     if seeds.size:
         begin = numbers.ctypes.data
         at = range(begin, begin + numbers.nbytes, numbers.strides[0])
-        loop(seeds.size, parts, runs, run_bytes, at[0], at[1], source.address, at[2], target.address, at[3])
+        places = source.address, at[2], target.address, at[3]
+        loop(seeds.size, parts, runs, run_bytes, at[0], at[1], *places, packed.function if packed else 0, at[4])
+    if packed:
+        packed.sizes[:] = numbers[4]
     sums: Sums = numbers[1].view(np.uint64)
     return sums
 

@@ -6,9 +6,11 @@ from functools import partial
 import numpy as np
 import zstandard
 
-from kvledger.keys import CHECKED, COMPRESSED, FORMATS, parse_key
+from kvledger.keys import CHECKED, COMPRESSED, FORMATS, PACKED, parse_key
+from kvledger.runtime.scratch import Row
 from kvledger.worker.memory.checksum import ENTRY_BYTES, KeyedChecksum
-from kvledger.worker.memory.compression import Row, unpack
+from kvledger.worker.memory.packing import plain_object
+from kvledger.worker.memory.zstd_objects import decompress
 
 MOST_PARTS = 256
 MOST_PLANES = 4096
@@ -24,11 +26,13 @@ class IntactCheck:
     def __call__(self, key: str, stored: Row) -> bool:
         """True for formats 0 and 1, which cannot be checked. False, too, if the heads lie in planes of different sizes."""
         number = FORMATS[key.partition("@")[0]]
-        if number not in (CHECKED, COMPRESSED):
+        if number not in (CHECKED, COMPRESSED, PACKED):
             return True
         if self._is_proved(key, stored):
             return True
-        return number == COMPRESSED and any(self._is_proved(key, row) for row in _unpacked(stored))
+        if number == PACKED:
+            return (plain := plain_object(stored)) is not None and self._is_proved(key, plain)
+        return number == COMPRESSED and any(self._is_proved(key, row) for row in _decompressed(stored))
 
     def _is_proved(self, object_key: str, row: Row) -> bool:
         shard, key = parse_key(object_key).shard, _block_key(object_key)
@@ -67,11 +71,11 @@ def _heads_of(kv: Row, *, planes: int, parts: int) -> Row:
     return np.ascontiguousarray(kv.reshape(planes, parts, -1).swapaxes(0, 1)).reshape(parts, -1)
 
 
-def _unpacked(stored: Row) -> Iterator[Row]:
-    """The objects that these bytes may be a packed form of. The frame begins behind the first half of the object."""
+def _decompressed(stored: Row) -> Iterator[Row]:
+    """The objects that these bytes may be a compressed form of. The frame begins behind the first half of the object."""
     data, half = stored.tobytes(), len(stored) // 2
     while (half := data.find(zstandard.FRAME_HEADER, half + 1)) > 0:
         row = np.empty(2 * half, np.uint8)
         row[: len(stored)] = stored
-        if unpack(row, len(stored)):
+        if decompress(row, len(stored)):
             yield row

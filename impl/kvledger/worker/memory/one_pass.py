@@ -5,19 +5,36 @@ A load into blocks writes before it knows that the bytes are right. So the calle
 job meanwhile, and each block whose bytes turn out wrong is cleared here.
 """
 
-import ctypes
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
 
+from kvledger.runtime.scratch import CACHE_LINE, MEMORY, Scratch, copy
 from kvledger.worker.memory.checksum import ALL_BITS, ENTRY_BYTES, Checksum
-from kvledger.worker.memory.copy_loop import ALIGNMENT, STRIPE, CopyLoop, Numbers, Runs, Sums, Unusable, compiled_loop
+from kvledger.worker.memory.copy_loop import (
+    MALFORMED,
+    PLAIN,
+    STRIPE,
+    CopyLoop,
+    Numbers,
+    Runs,
+    Sums,
+    Unpacking,
+    Unusable,
+    compiled_loop,
+)
 from kvledger.worker.memory.layout import CacheLayout
+from kvledger.worker.memory.packing import Header, Packer, unpacking
 from kvledger.worker.memory.staging import Slot
 
 LONGEST_RUN = 4096
 """Longer stretches are cut, because the loop prefetches from run to run."""
+PRIVATE_BYTES = 4 << 20
+"""Packed objects wait in a thread's own memory for the loop. So many bytes are still in the processor's cache by then."""
+
+_private = Scratch()
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,20 +42,17 @@ class Objects:
     """Objects in host memory, one row for each."""
 
     bases: Numbers
-    """Where the object begins. If its parts lie in the objects of another tensor parallel size: a column for each part."""
+    """Where the object begins. If its parts lie in the objects of another tensor parallel size: a column for each part.
+    There is also a column for each part if some are packed. A packed part has the address of its own bytes."""
     trailers: bytes
     """A copy of all their trailers, one after the other."""
+    packed: Unpacking | None = None
 
     @classmethod
     def at(cls, addresses: Sequence[int], kv_bytes: int, trailer_bytes: int) -> "Objects":
         """Whole objects of this rank's own form."""
-        trailer_at = (ctypes.c_char * trailer_bytes).from_address
-        trailers = b"".join([trailer_at(address + kv_bytes).raw for address in addresses])
+        trailers = b"".join([MEMORY[address + kv_bytes : address + kv_bytes + trailer_bytes] for address in addresses])
         return cls(np.array(addresses, np.int64)[:, None], trailers)
-
-    def some(self, rows: slice) -> "Objects":
-        size = len(self.trailers) // len(self.bases)
-        return Objects(self.bases[rows], self.trailers[rows.start * size : rows.stop * size])
 
 
 class OnePass:
@@ -50,6 +64,9 @@ class OnePass:
         self._in_blocks = in_blocks
         self._in_object = in_object
         self._blocks_fit = layout.device.type == "cpu" and in_blocks.are_aligned(1)
+        self._header = Header(layout.parts, layout.object_bytes // layout.parts)
+        self.packed_sizes = self._header.stored_sizes
+        self._in_parts = cache(in_object.of_parts)
 
     @classmethod
     def of(cls, layout: CacheLayout) -> "OnePass | Unusable":
@@ -72,10 +89,37 @@ class OnePass:
         """Whether the loop can read and write the blocks. It cannot on a GPU, where it only fills staging rows."""
         return self._blocks_fit and not self._layout.via_buffer
 
-    @staticmethod
-    def reaches(slot: Slot) -> bool:
-        """Whether the loop can write these rows."""
-        return (slot.address | slot.pitch) % ALIGNMENT == 0
+    def packer(self) -> Packer | Unusable:
+        return Packer.of(self._in_object)
+
+    def objects(self, addresses: Sequence[int], sizes: Sequence[int], checksum: Checksum) -> Objects:
+        """Objects of this rank's own tensor parallel size. Each must be whole, or have one of the `packed_sizes`."""
+        kv_bytes, header = self._layout.object_bytes, self._header
+        is_packed = [size != kv_bytes + checksum.trailer_bytes for size in sizes]
+        if not any(is_packed):
+            return Objects.at(addresses, kv_bytes, checksum.trailer_bytes)
+        before_trailer = bytes(header.trailer_at)
+        headers = [
+            MEMORY[at : at + header.size] if packed else before_trailer + MEMORY[at + kv_bytes : at + size]
+            for at, size, packed in zip(addresses, sizes, is_packed, strict=True)
+        ]
+        begins, packed_sizes, trailers = header.parse(b"".join(headers), np.array(sizes))
+        if not all(is_packed):
+            is_plain = ~np.array(is_packed)
+            begins[is_plain], packed_sizes[is_plain] = 0, PLAIN
+        return Objects(np.array(addresses)[:, None] + begins, trailers.tobytes(), unpacking(packed_sizes))
+
+    def private_rows(self, count: int) -> Iterator[tuple[slice, range]]:
+        """Divides so many objects into portions, and gives each object a place in this thread's memory.
+
+        Each portion uses the same places.
+        """
+        pitch = self._layout.object_bytes + ENTRY_BYTES * self._layout.parts
+        pitch += -pitch % CACHE_LINE
+        most = max(1, PRIVATE_BYTES // self._layout.object_bytes)
+        begin = _private.of(most * pitch)[0]
+        for first in range(0, count, most):
+            yield slice(first, first + most), range(begin, begin + min(most, count - first) * pitch, pitch)
 
     def save(self, block_ids: Sequence[int], slot: Slot, checksum: Checksum, keys: Sequence[str]) -> None:
         """Copy the blocks into the first rows of the slot, each with its trailer."""
@@ -112,23 +156,56 @@ class OnePass:
             self._layout.clear([block for block, is_right in zip(block_ids, right, strict=True) if not is_right])
         return right
 
-    def load_rows(self, objects: Objects, slot: Slot, checksum: Checksum, keys: Sequence[str]) -> list[bool]:
-        """Copy the objects' KV into the first rows of the slot. Returns for each row whether its sums are right."""
-        return self._copy(objects, self._in_object, _rows(slot, len(keys)), checksum, keys, settled=False)
+    def load_rows(
+        self, objects: Objects, rows: Sequence[int], checksum: Checksum, keys: Sequence[str], *, settled: bool
+    ) -> list[bool]:
+        """Copy the objects' KV to the addresses of these staging rows. Returns for each row whether it is right."""
+        return self._copy(objects, self._in_object, np.array(rows, np.int64)[:, None], checksum, keys, settled=settled)
+
+    def check_rows(
+        self, rows: Sequence[int], sizes: Sequence[int], checksum: Checksum, keys: Sequence[str], *, settled: bool
+    ) -> list[bool]:
+        """For the object in each of these staging rows, whether it is right. A right row then begins with its plain KV."""
+        if not any(size < self._layout.object_bytes + checksum.trailer_bytes for size in sizes):
+            return self.check(self.objects(rows, sizes, checksum), checksum, keys, settled=settled)
+        right: list[bool] = []
+        for some, places in self.private_rows(len(rows)):
+            for one in zip(places, rows[some], sizes[some], strict=True):
+                copy(*one)
+            objects = self.objects(places, sizes[some], checksum)
+            right += self.load_rows(objects, rows[some], checksum, keys[some], settled=settled)
+        return right
 
     def check(self, objects: Objects, checksum: Checksum, keys: Sequence[str], *, settled: bool) -> list[bool]:
         """For each object, whether it is right. The objects must lie in the rank's own rows."""
         if not checksum.trailer_bytes:
             return [settled] * len(keys)
         tags = self._tags(checksum, keys)
-        sums = self._loop.sum(self._in_object, objects.bases, tags) if checksum.has_sums else None
+        sums = self._loop.sum(self._in_object, objects.bases, tags, objects.packed) if checksum.has_sums else None
         return _judge(objects, tags, sums, settled=settled)
+
+    def check_and_sign(self, row: int, size: int, checksum: Checksum, key: str, *, settled: bool) -> bool:
+        """Whether the packed object in this staging row is right. If its writer has taken no sums, it gets them now."""
+        objects, tags = self.objects([row], [size], checksum), self._tags(checksum, [key])
+        sums = self._loop.sum(self._in_object, objects.bases, tags, objects.packed) if checksum.has_sums else None
+        (is_right,) = _judge(objects, tags, sums, settled=settled)
+        if is_right and sums is not None:
+            trailer = np.stack([tags, sums], axis=-1).astype("<u8").tobytes()
+            MEMORY[row + self._header.trailer_at : row + self._header.size] = trailer
+        return is_right
+
+    def unpack_parts(self, bases: Numbers, sizes: Numbers, first: int, row: int) -> bool:
+        """Unpack these parts to their places in a staging row, from its part `first` on. False if one is malformed."""
+        runs, packed = self._in_parts(first, len(sizes)), unpacking(sizes[None].copy())
+        seeds = np.zeros(packed.sizes.shape, np.uint64)
+        self._loop.copy(runs, bases[None], runs, np.array([[row]]), seeds, sums=False, packed=packed)
+        return MALFORMED not in packed.sizes
 
     def _copy(
         self, objects: Objects, target: Runs, bases: Numbers, checksum: Checksum, keys: Sequence[str], *, settled: bool
     ) -> list[bool]:
-        tags = self._tags(checksum, keys)
-        sums = self._loop.copy(self._in_object, objects.bases, target, bases, tags, sums=checksum.has_sums)
+        tags, source = self._tags(checksum, keys), (self._in_object, objects.bases)
+        sums = self._loop.copy(*source, target, bases, tags, sums=checksum.has_sums, packed=objects.packed)
         if not checksum.trailer_bytes:
             return [settled] * len(keys)
         return _judge(objects, tags, sums if checksum.has_sums else None, settled=settled)
@@ -151,12 +228,13 @@ def _judge(objects: Objects, tags: Sums, sums: Sums | None, *, settled: bool) ->
     found = np.frombuffer(objects.trailers, "<u8").reshape(*tags.shape, ENTRY_BYTES // 8)
     if sums is None:
         sums = found[..., 1]
-    if found[..., 0].tobytes() == tags.tobytes() and found[..., 1].tobytes() == sums.tobytes():
+    is_whole = True if objects.packed is None else objects.packed.sizes != MALFORMED
+    if np.all(is_whole) and found[..., 0].tobytes() == tags.tobytes() and found[..., 1].tobytes() == sums.tobytes():
         return [True] * len(tags)  # the usual case, in a fraction of the time
     right_sums = found[..., 1] == sums
     if settled:
         right_sums |= found[..., 1] == tags ^ np.uint64(ALL_BITS)
-    right: list[bool] = ((found[..., 0] == tags) & right_sums).all(axis=1).tolist()
+    right: list[bool] = ((found[..., 0] == tags) & right_sums & is_whole).all(axis=1).tolist()
     return right
 
 

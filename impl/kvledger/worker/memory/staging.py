@@ -110,15 +110,12 @@ class StagingArea:
                 f"(and staging_bytes, of which a thread has {total_bytes}) so that at least one fits",
             )
         pitch = object_bytes + trailer_bytes  # settings that just fit the KV of one block are enough
-        if page_aligned:
-            pitch += -pitch % mmap.PAGESIZE
+        pitch += -pitch % (mmap.PAGESIZE if page_aligned else ALIGNMENT)
         self._count = max(1, total_bytes // pitch)
         # The threads are outside that mode, and could not write an inference tensor.
         with torch.inference_mode(mode=False):
             self.buffer = self._allocate(self._count * pitch, pin_memory, allocate_shared)
             self._rows = self.buffer.view(self._count, pitch)
-        self.is_aligned = (self.buffer.data_ptr() | pitch) % ALIGNMENT == 0
-        """Whether the copy loop can write these rows."""
         self._held: dict[int, tuple[int, float]] = {}  # first row -> row after the last, and when they are free again
         self._quarantine_s = quarantine_s
         self._clock = clock

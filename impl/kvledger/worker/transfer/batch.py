@@ -8,7 +8,6 @@ from msgspec import Struct
 from kvledger.protocol import Job, Result
 from kvledger.tiers.interface import Stored
 from kvledger.worker.fence import Fence
-from kvledger.worker.memory.one_pass import Objects
 from kvledger.worker.memory.staging import Motion, Slot
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import Outcome, says_store_down
@@ -93,8 +92,7 @@ class Batch:
         wanted = set(positions)
         return [row for row, position in enumerate(self.positions) if position in wanted]
 
-    def objects(self, positions: Collection[int]) -> Objects:
-        """The whole objects in the rows of these positions, for the copy loop."""
+    def addresses_of(self, positions: Collection[int]) -> list[int]:
+        """Where the rows of these positions begin, in the order of the batch."""
         of_rows = self.slot.addresses
-        addresses = [of_rows[row] for row in self.rows_of(positions)]
-        return Objects.at(addresses, self.group.layout.object_bytes, self.group.checksum.trailer_bytes)
+        return [of_rows[row] for row in self.rows_of(positions)]

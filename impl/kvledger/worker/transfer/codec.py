@@ -1,4 +1,4 @@
-"""The way from KV to stored bytes and back: the trailer and compression. An object is packed and unpacked in its staging row.
+"""The way from KV to stored bytes and back: the trailer and packing. An object is packed in its staging row.
 
 Encryption comes later, in the store client and at the edge of a tier (`cipher.py`).
 """
@@ -9,8 +9,10 @@ from itertools import compress
 import numpy as np
 import torch
 
-from kvledger.worker.memory.compression import Row, pack, unpack
+from kvledger.runtime.scratch import MEMORY, Row
+from kvledger.worker.memory.packing import Header
 from kvledger.worker.memory.staging import Slot
+from kvledger.worker.memory.zstd_objects import decompress
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
 from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
 
@@ -19,7 +21,7 @@ from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
 
 def fill_rows(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str], slot: Slot) -> None:
     """Copy the blocks into the slot's rows, each with its trailer."""
-    if group.one_pass is not None and group.one_pass.reaches_blocks and group.one_pass.reaches(slot):
+    if group.one_pass is not None and group.one_pass.reaches_blocks:
         group.one_pass.save(block_ids, slot, group.checksum, keys)
         return
     group.layout.gather(block_ids, slot.rows[:, : group.layout.object_bytes])
@@ -29,30 +31,39 @@ def fill_rows(group: ObjectGroup, block_ids: Sequence[int], keys: Sequence[str],
         group.checksum.write(slot.rows[:, : group.object_bytes], keys)
 
 
-def pack_row(group: ObjectGroup, slot: Slot, row: int) -> int:
-    """Compress an object where it lies, if its form says so. Returns its stored size."""
-    return pack(slot.rows[row, : group.object_bytes].numpy()) if group.is_compressed else group.object_bytes
+def pack_row(group: ObjectGroup, slot: Slot, row: int, key: str) -> int:
+    """Pack an object where it lies, if this rank packs such objects. Returns its stored size."""
+    return group.packer.pack(slot.addresses[row], key) if group.packer else group.object_bytes
 
 
 # -- from a tier ---------------------------------------------------------------
 
 
 def decode(batch: Batch, arrived: Sizes) -> Sizes:
-    """Returns the part of `arrived` whose rows now hold a whole object. Nobody has checked these objects yet."""
-    whole = batch.group.object_bytes
-    if not batch.group.is_compressed:
-        return {position: size for position, size in arrived.items() if size == whole}
-    rows = zip(batch.positions, batch.slot.rows[:, :whole].numpy(), strict=True)
-    return {
-        position: arrived[position] for position, row in rows if position in arrived and unpack(row, arrived[position])
-    }
+    """The positions whose rows now hold a whole or a packed object, and its size there. Nobody has checked these objects yet."""
+    group, whole = batch.group, batch.group.object_bytes
+    sizes, addresses = {}, batch.slot.addresses
+    for row, position in enumerate(batch.positions):
+        size = arrived.get(position, 0)
+        if size == whole or _is_packed(group, addresses[row], size):
+            sizes[position] = size
+        elif group.may_be_zstd and decompress(batch.slot.rows[row, :whole].numpy(), size):
+            sizes[position] = whole
+    return sizes
 
 
-def check_rows(objects: RankObjects, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
-    """`DmaAnything`: the positions whose rows have the right trailer."""
-    checksum, keys = batch.group.checksum, objects.block_keys(batch.run.job, positions)
-    if batch.group.one_pass is not None:
-        right = batch.group.one_pass.check(batch.objects(positions), checksum, keys, settled=settled)
+def _is_packed(group: ObjectGroup, address: int, size: int) -> bool:
+    header = Header(group.layout.parts, group.layout.object_bytes // group.layout.parts)
+    return group.may_be_packed and size in header.stored_sizes and header.begins(MEMORY[address : address + size])
+
+
+def check_rows(objects: RankObjects, batch: Batch, sizes: Sizes, *, settled: bool) -> list[int]:
+    """`DmaAnything`: the positions of `decode` whose objects have the right trailer. Their rows now begin with plain KV."""
+    group, positions = batch.group, list(sizes)
+    checksum, keys = group.checksum, objects.block_keys(batch.run.job, positions)
+    if group.one_pass is not None or any(size != group.object_bytes for size in sizes.values()):
+        rows = batch.addresses_of(positions)
+        right = group.unpacker.check_rows(rows, list(sizes.values()), checksum, keys, settled=settled)
         return list(compress(positions, right))
     if settled:
         wrong = checksum.wrong(batch.slot.some(batch.rows_of(positions))[:, : batch.group.object_bytes], keys)
@@ -64,8 +75,10 @@ def check_rows(objects: RankObjects, batch: Batch, positions: Sequence[int], *, 
 
 def is_right(group: ObjectGroup, one: Staged, block_key: str, *, settled: bool) -> bool:
     """Whether a load would take the object. Its row stays as a tier stores it, so another tier can take the row."""
+    if _is_packed(group, address := one.slot.addresses[one.row], one.size):
+        return group.unpacker.check_and_sign(address, one.size, group.checksum, block_key, settled=settled)
     stored = one.slot.rows.numpy()[one.row, : one.size]
-    whole = _unpacked(group, stored) if one.size in group.stored_sizes else None
+    whole = _whole(group, stored) if one.size in group.stored_sizes else None
     if whole is None:
         return False
     if group.checksum.proves(whole, block_key):
@@ -76,10 +89,10 @@ def is_right(group: ObjectGroup, one: Staged, block_key: str, *, settled: bool) 
     return True
 
 
-def _unpacked(group: ObjectGroup, stored: Row) -> Row | None:
+def _whole(group: ObjectGroup, stored: Row) -> Row | None:
     """The whole object: `stored` itself, or a copy. None if these bytes are no object."""
     if len(stored) == group.object_bytes:
         return stored
     whole = np.empty(group.object_bytes, np.uint8)
     whole[: len(stored)] = stored
-    return whole if unpack(whole, len(stored)) else None
+    return whole if group.may_be_zstd and decompress(whole, len(stored)) else None

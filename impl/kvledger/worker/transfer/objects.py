@@ -8,13 +8,14 @@ from typing import NamedTuple
 import torch
 
 from kvledger.cipher import ENCRYPTION_BYTES
-from kvledger.keys import COMPRESSED, ENCRYPTED, RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.keys import COMPRESSED, ENCRYPTED, PACKED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.protocol import Job, Kind, Use
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.nan_check import NanCheck
 from kvledger.worker.memory.one_pass import OnePass
+from kvledger.worker.memory.packing import CannotUnpackError, Packer
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.last_layer import LastLayer
 
@@ -43,6 +44,8 @@ class ObjectGroup:
     form: Form = field(default_factory=Form)
     one_pass: OnePass | None = None
     """None: the objects are copied by PyTorch, and summed by the xxhash library."""
+    packer: Packer | None = None
+    """None: this rank writes plain objects."""
 
     def __post_init__(self) -> None:
         if isinstance(self.checksum, Crc32c):
@@ -52,18 +55,29 @@ class ObjectGroup:
 
     @property
     def object_bytes(self) -> int:
-        """The size of one object, before it is compressed."""
+        """The size of one object, before it is packed."""
         return self.layout.object_bytes + self.checksum.trailer_bytes
 
     @property
-    def is_compressed(self) -> bool:
-        """Whether the objects may be compressed. In format 4, that is up to their writer."""
+    def may_be_packed(self) -> bool:
+        """That is up to each object's writer."""
+        return self.form.object_format in (PACKED, ENCRYPTED)
+
+    @property
+    def may_be_zstd(self) -> bool:
         return self.form.object_format in (COMPRESSED, ENCRYPTED)
+
+    @property
+    def unpacker(self) -> OnePass:
+        """The loop, for an object that is packed. Raises CannotUnpackError."""
+        if self.one_pass is None:
+            raise CannotUnpackError("this rank has no copy loop, as its log says at the start")
+        return self.one_pass
 
     @property
     def stored_sizes(self) -> range:
         """The sizes that an object can have in a staging row."""
-        return range(1 if self.is_compressed else self.object_bytes, self.object_bytes + 1)
+        return range(1 if self.may_be_packed or self.may_be_zstd else self.object_bytes, self.object_bytes + 1)
 
     @property
     def most_stored_bytes(self) -> int:
@@ -100,6 +114,8 @@ class RankObjects:
     """The cache groups with windows or recurrent state."""
     one_pass: Mapping[CacheLayout, OnePass] = field(default_factory=dict)
     """For each layout that the copy loop fits."""
+    packers: Mapping[CacheLayout, Packer] = field(default_factory=dict)
+    """For each layout whose objects this rank packs."""
     nan_checks: Mapping[CacheLayout, NanCheck] = field(default_factory=dict)
     """For each layout that has a layer of plain floats."""
     last_layers: Mapping[CacheLayout, LastLayer] = field(default_factory=dict)
@@ -109,6 +125,12 @@ class RankObjects:
     def bytes_beside_kv(self) -> int:
         """The most that a row needs beside its KV. A tier's encrypted object is read into its row, and decrypted there."""
         return self.checksum.trailer_bytes + (ENCRYPTION_BYTES if self.key_space.secrets else 0)
+
+    @property
+    def packed_share(self) -> float | None:
+        """The stored size of recent objects, as a share of their plain size. None before the first object is packed."""
+        shares = [packer.share for packer in self.packers.values() if packer.share is not None]
+        return max(shares, default=None) if self.packers else 1.0
 
     @property
     def memory_is_encrypted(self) -> bool:
@@ -177,7 +199,7 @@ class RankObjects:
         layout = self.layouts[group]
         is_retired = form.object_format == RETIRED
         checksum = self.old_checksum if is_retired else self.checksums_of_replicas.get(group, self.checksum)
-        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout))
+        return ObjectGroup(positions, layout, checksum, form, self.one_pass.get(layout), self.packers.get(layout))
 
     def _by_group(self, blocks: Named, positions: Sequence[int]) -> Mapping[int, Sequence[int]]:
         if len(self.layouts) == 1:

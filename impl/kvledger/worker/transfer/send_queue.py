@@ -114,9 +114,9 @@ class SlotBatch:
         return self.job.job_id, -self.positions[0]
 
     def staged(self, row: int) -> Staged:
-        """The object to send or write. A row is compressed only now, because now it holds up no KV block."""
+        """The object to send or write. A row is packed only now, because now it holds up no KV block."""
         if row not in self.packed:
-            self.packed[row] = pack_row(self.group, self.slot, row)
+            self.packed[row] = pack_row(self.group, self.slot, row, self.keys[row])
         return Staged(self.keys[row], self.slot, row, self.packed[row])
 
     def prove(self, rows: set[int]) -> None:

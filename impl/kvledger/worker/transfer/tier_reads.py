@@ -3,11 +3,11 @@
 from kvledger.tiers.interface import Answer, Rows
 from kvledger.watched_tier import KEYS_PER_READ, WatchedTier
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.head_ranges import ranges_into_row, source_bytes
+from kvledger.worker.transfer.head_ranges import Fetched, collect_heads, source_bytes
 from kvledger.worker.transfer.objects import Named, ObjectGroup, RankObjects
 
 WRONG_SIZE = 0
-"""Stands for the size of an object whose heads lie in an object of the wrong size. No object has this size."""
+"""Stands for the size of an object whose heads lie in an object that is malformed. No object has this size."""
 
 
 def read_tier(
@@ -20,19 +20,20 @@ def read_tier(
     # This rank's heads lie in the objects of another tensor parallel size. Those objects are read whole, a few at a time.
     size = source_bytes(objects, group, objects.heads.total // group.form.of)
     count = max(1, min(KEYS_PER_READ, len(memory) // size))
-    blocks_ranges = [ranges_into_row(objects, blocks, group, p, row * slot.pitch) for row, p in enumerate(keys)]
+    targets = list(zip(keys, slot.addresses, strict=False))
     answers: list[Answer] = []
     for first in range(0, len(keys), count):
-        some = blocks_ranges[first : first + count]
-        sources = list(dict.fromkeys(one.key for ranges in some for one in ranges))
+        some = {target: objects.keys_at(blocks, target[0]) for target in targets[first : first + count]}
+        sources = list(dict.fromkeys(key for its_keys in some.values() for key in its_keys))
         rows = Rows.new(len(sources), size)
-        sizes = dict(zip(sources, tier.read(sources, rows), strict=True))
-        whole = {key: rows.row(number) for number, key in enumerate(sources)}
-        for ranges in some:
-            answer: Answer = group.object_bytes
-            for key, target, length, offset, _ in ranges:
-                memory[target : target + length] = whole[key][offset : offset + length]
-                if sizes[key] != size:
-                    answer = WRONG_SIZE if isinstance(sizes[key], int) else sizes[key]
-            answers.append(answer)
+        read = dict(zip(sources, tier.read(sources, rows), strict=True))
+        fetched = Fetched(
+            {key: (rows.address(n), one) for n, (key, one) in enumerate(read.items()) if isinstance(one, int)}
+        )
+        for (position, row), its_keys in some.items():
+            if errors := [read[key] for key in its_keys if key not in fetched.places]:
+                answers.append(errors[0])
+            else:
+                is_whole = collect_heads(objects, blocks, group, position, fetched, row)
+                answers.append(group.object_bytes if is_whole else WRONG_SIZE)
     return answers

@@ -79,9 +79,9 @@ def test_todays_size_has_its_gains_its_writes_and_a_plot(plan, tmp_path):
     assert (today["tier"], today["hit_rate"], today["hit_rate_with_twice_the_size"]) == ("disk", 0, 1)
     assert (today["hit_rate_with_compression"], today["written_bytes_per_day"]) == (0, 21 / 20 * 86_400)
     text = plan(prompts, "--disk", "8", "--warm-up", "0.5", "--plot", str(tmp_path / "plan.svg"))
-    assert "Compression of bf16 KV would give a hit rate of 100.0%" in text
+    assert "Packing of bf16 KV would give a hit rate of 100.0%" in text
     assert [line.split()[0] for line in text.splitlines() if "< today" in line] == ["8"]
-    assert "with compression" in (tmp_path / "plan.svg").read_text()
+    assert "with packing" in (tmp_path / "plan.svg").read_text()
 
 
 def test_each_tier_has_its_row_its_reads_and_its_gain(plan):

@@ -39,8 +39,8 @@ def objects(end=12):
     }
 
 
-def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, compression="off", error=None, plan=PLAN):
-    context = make_context(settings=Settings(compression=compression), plan=plan, keys=KEYS)
+def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, error=None, plan=PLAN):
+    context = make_context(settings=Settings(), plan=plan, keys=KEYS)
     turn = SimpleNamespace(ends=ends, tokens=tokens, name_of=lambda piece: bytes([piece.group.index, piece.end]))
     client = None if memory is None else MemoryStore(memory)
     with tempfile.TemporaryDirectory() as root:
@@ -55,7 +55,7 @@ def measure(memory=None, files=None, *, ends=(4, 12), tokens=20, space=None, com
 def test_the_sizes_are_those_of_the_stored_objects_of_all_ranks():
     space = Space({}, {"memory": 500, "disk": 600}, 0)
     expected = Facts(**SIZES, memory_bytes=500, disk_bytes=600, compressed=True)
-    assert measure(objects(), space=space, compression="on") == expected
+    assert measure(objects(), space=space, plan=replace(PLAN, packs=True)) == expected
 
 
 @pytest.mark.parametrize("memory", [None, {}], ids=["no client", "empty memory"])

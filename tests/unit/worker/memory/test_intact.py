@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from kvledger.worker.memory.checksum import KeyedChecksum
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.intact import IntactCheck
+from tests.support.zstd import compress
 
 PARTS, PLANES = 2, 3
 
@@ -19,7 +19,7 @@ def stored(number: int, planes: int):
         lambda kv: kv.reshape(planes, PARTS, -1).swapaxes(0, 1).reshape(PARTS, -1)
     )
     checksum.sign(row, f"kvl{number}@ns@r0of1@g0@00")
-    size = pack(row) if number == 3 else len(row)
+    size = compress(row) if number == 3 else len(row)
     assert (size < len(row)) == (number == 3)
     return row[:size]
 

@@ -166,7 +166,7 @@ def test_objects_and_blocks_are_those_of_the_other_path_and_a_wrong_block_is_cle
     assert reader.memory.equal(wanted.memory)
 
     rows, wanted_rows = reader.slot(4), reader.slot(4).rows
-    assert loop.load_rows(reader.objects_in(slot), rows, reader.checksum, KEYS) == right
+    assert loop.load_rows(reader.objects_in(slot), rows.addresses[:3], reader.checksum, KEYS, settled=False) == right
     wanted_rows[:3, :kv_bytes] = slot.rows[:, :kv_bytes]
     assert rows.rows.equal(wanted_rows)
 

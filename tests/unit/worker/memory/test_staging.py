@@ -176,7 +176,7 @@ class TestRows:
 
     @pytest.mark.parametrize(("alone", "sizes"), [(False, [3, 3, 2]), (True, [6, 6])])
     def test_that_are_free_are_shared_among_the_threads(self, alone, sizes):
-        area = Area(total_bytes=12, batch_bytes=12, object_bytes=1, quarantine_s=1.0, threads=3)
+        area = Area(total_bytes=192, batch_bytes=192, object_bytes=16, quarantine_s=1.0, threads=3)
         assert [len(area.take(12, 0.0, **{"alone": True} if alone else {}).rows) for _ in sizes] == sizes
 
     def test_can_be_written_although_they_were_made_in_inference_mode(self):
@@ -402,7 +402,7 @@ def test_a_slot_and_its_parts_know_where_their_rows_begin():
     assert slot.subslot(0, 3) is slot
 
 
-@pytest.mark.parametrize(("object_bytes", "is_aligned"), [(64, True), (65, False)])
-def test_the_copy_loop_can_write_only_aligned_rows(object_bytes, is_aligned):
-    area = Area(total_bytes=256, batch_bytes=256, object_bytes=object_bytes, quarantine_s=1.0)
-    assert area.is_aligned is is_aligned
+@pytest.mark.parametrize(("object_bytes", "pitch"), [(64, 64), (65, 80)])
+def test_rows_are_aligned_for_the_copy_loop(object_bytes, pitch):
+    slot = Area(total_bytes=256, batch_bytes=256, object_bytes=object_bytes, quarantine_s=1.0).take(1, 0.0)
+    assert (slot.address % 16, slot.pitch) == (0, pitch)

@@ -45,7 +45,7 @@ class EncryptedRank(TwoLayerRank):
         self.keys = {block: keys.object_key(shard=1, name=bytes([block]), epoch="e") for block in BLOCKS}
         self.names = {block: name_of(secrets[0], key) for block, key in self.keys.items()}
         self.queue = SendQueue(self.clock)
-        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0, compress=compress)
+        self.saver = StagedSave(self.context, self.staging, self.queue, refused_retry_s=1.0)
         self.memory: dict[str, Any] = {}
         self.say_once = lambda _: None
 
@@ -116,14 +116,6 @@ def test_a_save_encrypts_each_block_for_its_name_and_registers_no_plain_kv(way, 
         assert decrypted_bytes(SECRET, name, rank.backend.objects[name])[:KV_BYTES] == plain(block)
         assert rank.backend.objects[name] in registered
         assert plain(block)[:32] not in registered + rank.backend.objects[name]
-
-
-@pytest.mark.parametrize("key_format", [COMPRESSED, ENCRYPTED])
-def test_each_compressed_object_is_sent_with_its_own_size(key_format):
-    rank = EncryptedRank(compress=True, key_format=key_format)
-    rank.save()
-    sizes = {block: len(rank.backend.objects[name]) for block, name in rank.names.items()}
-    assert {block for block, size in sizes.items() if size < OBJECT_BYTES + ENCRYPTION_BYTES} == {0, 2, 4, 6}
 
 
 @pytest.mark.parametrize("compress", [False, True])

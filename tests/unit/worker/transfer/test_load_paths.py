@@ -15,11 +15,11 @@ from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form, KeySpace
 from kvledger.local_store.shared_memory import Located
 from kvledger.observe import metrics
 from kvledger.protocol import Kind, Result
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.memory.staging import StagingArea
 from kvledger.worker.transfer.head_ranges import source_bytes
 from kvledger.worker.transfer.load.loads import StagedLoad
 from kvledger.worker.transfer.store.shared import NO_PROOF
+from tests.support.zstd import compress
 from tests.unit.worker.ranks import PASSED, before
 from tests.unit.worker.two_layers import OWN, WAYS, TwoLayerRank, stored
 
@@ -108,7 +108,6 @@ def test_each_block_comes_from_shared_memory_if_that_proves_it_and_else_from_a_g
         ("loop as beside a GPU", OWN, False, True),
         ("loop", Form(CHECKED, 1), True, False),
         ("loop", Form(COMPRESSED), False, False),
-        ("loop with unaligned rows", OWN, False, True),  # it needs no row
     ],
 )
 def test_the_loop_reads_shared_memory_itself_where_it_can(monkeypatch, way, form, by_layer, in_place):
@@ -140,7 +139,7 @@ def test_an_engine_that_shares_with_no_other_size_loads_from_shared_memory():
 def test_only_an_object_of_format_3_is_unpacked():
     rank = Loader("PyTorch", OWN, {2: "shared"})
     for key, data in rank.memory.items():
-        rank.memory[key] = (row := data.copy())[: pack(row)]
+        rank.memory[key] = (row := data.copy())[: compress(row)]
     assert (rank.load(), rank.calls()) == ([(Result.DONE, ())], [("get", [2])])
 
 
@@ -160,7 +159,7 @@ def test_the_size_of_another_engines_object_is_known(form):
 
 @pytest.mark.parametrize(("rows", "most"), [(4, 1), (34, 6), (3000, 512)])
 def test_a_long_batch_leaves_rows_for_three_other_long_batches_and_for_short_hits(rows, most):
-    staging = StagingArea(total_bytes=rows, batch_bytes=1, object_bytes=1, pin_memory=False, quarantine_s=1.0)
+    staging = StagingArea(total_bytes=16 * rows, batch_bytes=16, object_bytes=16, pin_memory=False, quarantine_s=1.0)
     assert StagedLoad(TwoLayerRank("loop").context, staging, staging.batch_objects).long_batch == most
 
 

@@ -17,7 +17,7 @@ from harness.memory_store import MemoryStore
 from kvledger.keys import CHECKED, COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
-from kvledger.worker.memory.compression import unpack
+from kvledger.worker.memory.zstd_objects import decompress
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import DirectLoad, StagedLoad, TierLoad
 from kvledger.worker.transfer.load.pieces import Pieces
@@ -203,7 +203,7 @@ def saving_rank(blocks, number, late):
 
 def unpacked(data, size):
     row = np.frombuffer(data.ljust(size), np.uint8).copy()
-    return unpack(row, len(data)) and row.tobytes()
+    return decompress(row, len(data)) and row.tobytes()
 
 
 @settings(max_examples=400, database=None)

@@ -8,7 +8,6 @@ from unittest import mock
 
 import pytest
 
-from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.runtime.health import Health
@@ -308,15 +307,7 @@ def test_batches_that_nobody_will_send_fail():
 def test_each_way_to_copy_makes_the_same_objects_and_the_loop_is_used_where_it_can_be(way):
     rank = TwoLayerRank(way)
     save = StagedSave(rank.context, rank.staging, SendQueue(rank.clock), refused_retry_s=1.0)
-    gather, by_pytorch = rank.layout.gather, []
-
-    def gather_aligned(block_ids, out):
-        """PyTorch moves these blocks in words of 16 bytes, which unaligned rows cannot take."""
-        by_pytorch.append(out.new_empty(out.shape))
-        gather(block_ids, by_pytorch[-1])
-        out.copy_(by_pytorch[-1])
-
-    rank.layout.gather = gather_aligned
+    by_pytorch = before(rank.layout, "gather", lambda: None)
     save.gather(rank.start(Kind.STORE, (5,)), PASSED)
     save.send(save.send_queue.drain())
     assert rank.backend.objects == dict([stored(5).popitem()])
@@ -329,15 +320,6 @@ def test_a_slot_has_as_many_whole_objects_as_fit_into_a_piece_and_at_least_one(m
     rank = Storer()
     rank.gather()
     assert [len(batch.keys) for batch in rank.queue.waiting()] == sizes
-
-
-def test_an_object_is_compressed_once_however_often_it_is_sent():
-    rank = Storer(format=COMPRESSED)
-    rank.store.answers["put", 2] = FULL
-    rank.gather()
-    assert rank.send() == []
-    rank.store.answers = {}
-    assert (rank.send(), rank.backend.objects) == ([(Result.DONE, ())], objects(*BLOCKS, number=COMPRESSED))
 
 
 def test_jobs_share_a_call_if_they_prefer_the_same_first_owner():

@@ -10,10 +10,10 @@ import pytest
 from kvledger.keys import COMPRESSED, RETIRED, Form
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind
-from kvledger.worker.memory.compression import pack
 from kvledger.worker.transfer import codec
 from kvledger.worker.transfer.batch import Staged
 from kvledger.worker.transfer.keeper.copies import copy_down
+from tests.support.zstd import compress
 from tests.unit.worker.ranks import Rank
 from tests.unit.worker.transfer.test_encrypted_transfers import EncryptedRank, flipped
 from tests.unit.worker.transfer.test_load_paths import Loader
@@ -97,12 +97,12 @@ def test_a_compressed_object_under_a_key_of_format_2_is_not_copied():
     rank = Loader("loop", OWN, {2: "shared"})
     for key, data in rank.memory.items():
         row = data.copy()
-        rank.memory[key] = row[: pack(row)]
+        rank.memory[key] = row[: compress(row)]
     assert copied(rank, "shared", (2,)) == {}
 
 
-def test_a_row_of_format_2_is_not_compressed():
+def test_a_row_of_format_2_is_not_packed():
     rank = Rank()
     (group,) = rank.context.objects.object_groups(rank.start(Kind.STORE, (2,)))
     slot = rank.staging.take(1, 0.0)
-    assert (codec.pack_row(group, slot, 0), bool(slot.rows.any())) == (group.object_bytes, False)
+    assert (codec.pack_row(group, slot, 0, "key"), bool(slot.rows.any())) == (group.object_bytes, False)

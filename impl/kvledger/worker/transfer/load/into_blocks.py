@@ -4,16 +4,19 @@ On a CPU the copy into the blocks also takes the sum (`one_pass.py`). Otherwise 
 `settled` says that nobody could change the bytes while they were read. Only then may an object without a sum pass by its tag.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress
 
 from kvledger.worker.memory.one_pass import Objects, OnePass
 from kvledger.worker.memory.staging import Slot
-from kvledger.worker.transfer.batch import Batch, JobRun
+from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
 from kvledger.worker.transfer.codec import check_rows
 from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.objects import ObjectGroup
+
+Find = Callable[[Sequence[int]], Iterator[tuple[list[int], Objects]]]
+"""Gives, a portion at a time, those of some positions whose objects lie in host memory, and these objects."""
 
 
 def await_blocks(context: RankContext, run: JobRun) -> None:
@@ -30,13 +33,13 @@ class BlockWriter:
     def __init__(self, context: RankContext) -> None:
         self.context = context
 
-    def from_rows(self, batch: Batch, positions: Sequence[int], *, settled: bool) -> list[int]:
-        """The objects lie in their staging rows."""
-        group = batch.group
-        if group.one_pass is not None and group.one_pass.reaches_blocks:
-            objects = batch.objects(positions)
-            return self.from_memory(batch.run, group, group.one_pass, positions, objects, settled=settled)
-        right = check_rows(self.context.objects, batch, positions, settled=settled)
+    def from_rows(self, batch: Batch, sizes: Sizes, *, settled: bool) -> list[int]:
+        """The objects lie in their staging rows, with the sizes that `decode` has given."""
+        group, loop, positions = batch.group, batch.group.one_pass, list(sizes)
+        if loop is not None and loop.reaches_blocks:
+            objects = loop.objects(batch.addresses_of(positions), list(sizes.values()), group.checksum)
+            return self.from_memory(batch.run, group, loop, positions, objects, settled=settled)
+        right = check_rows(self.context.objects, batch, sizes, settled=settled)
         self.fill(batch, right)
         return right
 
@@ -59,16 +62,18 @@ class BlockWriter:
         return list(compress(positions, right))
 
     def from_memory_through_rows(
-        self, run: JobRun, group: ObjectGroup, loop: OnePass, objects: Objects, slot: Slot
+        self, run: JobRun, group: ObjectGroup, loop: OnePass, find: Find, slot: Slot, *, settled: bool
     ) -> list[int]:
         """The same beside a GPU, whose blocks the loop cannot reach. The loop checks while it fills the slot, batch by batch."""
-        keys, rows, right = self.context.objects.block_keys(run.job, group.positions), len(slot.rows), []
-        for first in range(0, len(keys), rows):
-            some = slice(first, first + rows)
-            positions = group.positions[some]
+        rows, right = len(slot.rows), []
+        for first in range(0, len(group.positions), rows):
+            positions, checked = group.positions[first : first + rows], list[int]()
             batch = Batch(run, group, positions, slot.subslot(0, len(positions)))
-            verdicts = loop.load_rows(objects.some(some), batch.slot, group.checksum, keys[some])
-            checked = list(compress(positions, verdicts))
+            row_of = dict(zip(positions, batch.slot.addresses, strict=True))
+            key_of = dict(zip(positions, self.context.objects.block_keys(run.job, positions), strict=True))
+            for found, objects in find(positions):
+                targets, keys = [row_of[p] for p in found], [key_of[p] for p in found]
+                checked += compress(found, loop.load_rows(objects, targets, group.checksum, keys, settled=settled))
             self.fill(batch, checked)
             right += checked
         return right

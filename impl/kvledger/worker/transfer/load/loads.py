@@ -3,8 +3,8 @@
 Each takes the same steps, batch by batch:
 
 1. Read the stored bytes from a tier. They arrive decrypted, and only if they are authentic (`cipher.py`).
-2. Decompress them if needed: `codec.py`.
-3. Check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
+2. See whether they are whole or packed objects: `codec.py`.
+3. Unpack them, check them against their trailer, and copy them into KV blocks: `into_blocks.py`.
 4. Tell the tier which objects were wrong. The tier counts and removes them, and vLLM computes their blocks.
 
 A block counts as loaded only after its check.
@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
+from kvledger.keys import COMPRESSED
 from kvledger.protocol import Result
 from kvledger.tiers.interface import Answer
 from kvledger.watched_tier import WatchedTier
@@ -30,7 +31,6 @@ from kvledger.worker.transfer.context import RankContext
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.into_blocks import BlockWriter, await_blocks
 from kvledger.worker.transfer.objects import ObjectGroup
-from kvledger.worker.transfer.store.batches import StoreBatches
 from kvledger.worker.transfer.store.shared import SharedSource
 from kvledger.worker.transfer.tier_reads import read_tier
 
@@ -66,8 +66,7 @@ class StagedLoad(Transfer):
             source = self.context.shared.locate(run, group, group.positions)
             if source is None:
                 continue
-            loop = None if is_encrypted else _loop_for_shared_memory(group)
-            if loop is not None and (loop.reaches_blocks or self.staging.is_aligned):
+            if (loop := _loop_for_shared_memory(group, is_encrypted=is_encrypted)) is not None:
                 self._load_shared_by_loop(source, run, group, loop)
             elif is_encrypted and group.layout.via_buffer:
                 self._load_shared_in_long_batches(source, run, group)
@@ -81,14 +80,16 @@ class StagedLoad(Transfer):
         self.context.store.reject(batch, wrong)
 
     def _load_shared_by_loop(self, source: SharedSource, run: JobRun, group: ObjectGroup, loop: OnePass) -> None:
-        """The fastest way: nothing needs decoding, so one pass reads, checks and writes. All objects are planned at once."""
-        found, objects = source.find(run, group, group.positions)
-        if loop.reaches_blocks or not found:
-            right = self._writer.from_memory(run, group, loop, found, objects, settled=False)
+        """The fastest way: one pass reads, unpacks, checks and writes. Encrypted objects are decrypted just before."""
+        find, settled = partial(source.find, run, group, loop), self.context.objects.memory_is_encrypted
+        right: list[int] = []
+        if loop.reaches_blocks:
+            for found, objects in find(group.positions):
+                right += self._writer.from_memory(run, group, loop, found, objects, settled=settled)
         else:
-            with self._turn(len(found)) as rows, self._slot(run, rows, may_hang=False) as slot:
-                right = self._writer.from_memory_through_rows(run, replace(group, positions=found), loop, objects, slot)
-        source.count(dict.fromkeys(found, group.object_bytes), right)
+            with self._turn(len(group.positions)) as rows, self._slot(run, rows, may_hang=False) as slot:
+                right = self._writer.from_memory_through_rows(run, group, loop, find, slot, settled=settled)
+        source.count(len(source.sizes), right)
         run.outcome.prove(right)
 
     def _load_shared_in_long_batches(self, source: SharedSource, run: JobRun, group: ObjectGroup) -> None:
@@ -114,8 +115,8 @@ class StagedLoad(Transfer):
     ) -> None:
         batch = Batch(run, group, positions, slot)
         whole = decode(batch, source.read(batch))
-        right = self._writer.from_rows(batch, list(whole), settled=self.context.objects.memory_is_encrypted)
-        source.count(whole, right)
+        right = self._writer.from_rows(batch, whole, settled=self.context.objects.memory_is_encrypted)
+        source.count(len(whole), right)
         run.outcome.prove(right)
 
 
@@ -179,7 +180,7 @@ class DirectLoad(Transfer):
 
     def __init__(self, context: RankContext, staging: StagingArea, flush: Callable[[], None] = no_flush) -> None:
         super().__init__(context, staging)
-        self._store = StoreBatches(context.store.calls, into_blocks=True)
+        self._store = replace(context.store, into_blocks=True)
         self._flush = flush
 
     def _move(self, run: JobRun) -> None:
@@ -194,22 +195,25 @@ class DirectLoad(Transfer):
         self._flush()
         slot.motion.end()
         whole = decode(batch, arrived)
-        right = check_rows(self.context.objects, batch, list(whole), settled=True)
+        right = check_rows(self.context.objects, batch, whole, settled=True)
         self._store.reject(batch, _others(arrived, set(right)))
         run.outcome.prove(right)
 
 
 def _into_blocks(writer: BlockWriter, batch: Batch, arrived: Sizes) -> list[int]:
     """Steps 2 and 3, for objects in staging rows. Returns the positions of the wrong objects."""
-    right = writer.from_rows(batch, list(decode(batch, arrived)), settled=True)
+    right = writer.from_rows(batch, decode(batch, arrived), settled=True)
     batch.run.outcome.prove(right)
     return _others(arrived, set(right))
 
 
-def _loop_for_shared_memory(group: ObjectGroup) -> OnePass | None:
-    """The copy loop, unless the objects must be decompressed or sorted first."""
-    is_scattered = group.form.of and isinstance(group.layout, HeadsByLayer)
-    return None if group.is_compressed or is_scattered else group.one_pass
+def _loop_for_shared_memory(group: ObjectGroup, *, is_encrypted: bool) -> OnePass | None:
+    """The copy loop, unless the objects must go through staging rows, or are best decrypted right into them."""
+    if group.form.of:
+        needs_rows = is_encrypted or group.may_be_packed or isinstance(group.layout, HeadsByLayer)
+    else:
+        needs_rows = group.form.object_format == COMPRESSED or (is_encrypted and group.packer is None)
+    return None if needs_rows else group.one_pass
 
 
 def _others(arrived: Sizes, right: Container[int]) -> list[int]:

@@ -14,7 +14,6 @@ from collections.abc import Iterator, Sequence
 from itertools import compress, islice
 
 from kvledger.errors import ProtocolError
-from kvledger.keys import COMPRESSED
 from kvledger.mooncake.codes import is_indeterminate, is_no_space
 from kvledger.protocol import Job, Kind, Result
 from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND
@@ -64,14 +63,11 @@ class StagedSave:
         send_queue: SendQueue,
         *,
         refused_retry_s: float,
-        compress: bool = False,
         keepers: Sequence[Keeper] = (),
     ) -> None:
         self.keepers = keepers
-        self._compress = compress or context.objects.key_space.format == COMPRESSED
-        """In format 4, only the setting tells."""
-        # Whoever copies an object to a disk tier adds the sum, but cannot do so in a compressed object.
-        self._needs_sums = not context.objects.memory_is_encrypted or self._compress or bool(keepers)
+        # Whoever copies an object without sums to a disk tier adds them.
+        self._needs_sums = not context.objects.memory_is_encrypted or bool(keepers)
         self.context = context
         self.staging = staging
         self.send_queue = send_queue
@@ -173,7 +169,7 @@ class StagedSave:
             self.staging.give_back(slot)
             raise
         batch = SlotBatch(progress, positions, [keys[p] for p in positions], slot, group)
-        if not (self._compress and group.is_compressed):
+        if group.packer is None:
             batch.packed = dict.fromkeys(batch.rows, group.object_bytes)
         progress.begin_batch()
         self.send_queue.add(batch)

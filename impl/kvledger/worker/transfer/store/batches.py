@@ -2,34 +2,51 @@
 
 import contextlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from kvledger.mooncake.codes import Code
+from kvledger.mooncake.buffers import Buffers, registered
+from kvledger.mooncake.codes import Code, is_indeterminate
 from kvledger.mooncake.ssd_parts import Part
 from kvledger.protocol import Result
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, Sizes, Staged
-from kvledger.worker.transfer.head_ranges import ranges_into_block, ranges_into_row
-from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.head_ranges import (
+    Fetched,
+    collect_heads,
+    ranges_into_block,
+    ranges_into_row,
+    source_bytes,
+)
+from kvledger.worker.transfer.objects import ObjectGroup, RankObjects
 from kvledger.worker.transfer.outcome import classify_get
 from kvledger.worker.transfer.store.calls import StoreCallError, StoreCalls
 
+BUFFER_BYTES = 16 << 20
+"""For packed objects of another tensor parallel size, unless those of one block need more."""
 
+
+@dataclass(slots=True)
 class StoreBatches:
     """Turns a batch of a job into calls to the store, and the store's answers into a result for each position.
 
     Reads go into staging rows. With `into_blocks`, the KV goes into the blocks, and only the trailers go into the rows.
     """
 
-    def __init__(self, calls: StoreCalls, *, into_blocks: bool = False) -> None:
-        self.calls = calls
-        self._objects = calls.objects
-        self._into_blocks = into_blocks
+    calls: StoreCalls
+    buffers: Buffers
+    into_blocks: bool = False
+
+    @property
+    def _objects(self) -> RankObjects:
+        return self.calls.objects
 
     def has(self, keys: list[str]) -> list[int]:
         return self.calls.call("exists", (0, 1), lambda: self.calls.client.exists(keys))
 
     def read(self, batch: Batch) -> Sizes:
-        return self._get_heads(batch) if batch.group.form.of else self._get_objects(batch)
+        if not batch.group.form.of:
+            return self._get_objects(batch)
+        return self._get_packed_heads(batch) if batch.group.may_be_packed else self._get_heads(batch)
 
     def read_keys(self, keys: list[str], group: ObjectGroup, slot: Slot) -> list[int]:
         """Read whole objects into the slot's first rows. For each key its size, or a code."""
@@ -69,7 +86,7 @@ class StoreBatches:
 
     def _get_objects(self, batch: Batch) -> Sizes:
         keys = [batch.run.keys[p] for p in batch.positions]
-        if self._into_blocks:
+        if self.into_blocks:
             pointers, sizes = batch.group.segments([batch.run.job.block_ids[p] for p in batch.positions], batch.slot)
             codes = self.calls.get(keys, pointers, sizes, batch.group.stored_sizes, batch.slot.motion)
         else:
@@ -93,7 +110,7 @@ class StoreBatches:
 
     def _get_heads(self, batch: Batch) -> Sizes:
         """Read this rank's heads from objects of another tensor parallel size."""
-        ranges_of = ranges_into_block if self._into_blocks else ranges_into_row
+        ranges_of = ranges_into_block if self.into_blocks else ranges_into_row
         ranges: list[Part] = []
         positions: list[int] = []
         for row, position in enumerate(batch.positions):
@@ -105,6 +122,42 @@ class StoreBatches:
         self.reject(batch, [p for p, code in failed.items() if code == Code.CHECKSUM_MISMATCH])
         _note_failures(batch, failed)
         return {position: batch.group.object_bytes for position in batch.positions if position not in failed}
+
+    def _get_packed_heads(self, batch: Batch) -> Sizes:
+        """A head has no fixed place in a packed object. So each object is read whole, into a buffer, a few blocks at a time."""
+        objects, group, job = self._objects, batch.group, batch.run.job
+        size = source_bytes(objects, group, objects.heads.total // group.form.of)
+        of_block = size * len(objects.keys_at(job, batch.positions[0]))
+        count, buffer_bytes = max(1, BUFFER_BYTES // of_block), max(BUFFER_BYTES, of_block)
+        buffer = self.buffers.take(buffer_bytes) or self.buffers.add(registered(self.calls.client, buffer_bytes))
+        codes: dict[int, int] = {}
+        try:
+            for first in range(0, len(batch.positions), count):
+                if not batch.slot.motion.goes_on:  # or late bytes could reach the buffer
+                    codes |= self._collect(batch, slice(first, first + count), buffer.address, size)
+        finally:
+            self.buffers.give_back(buffer, int(Code.TRANSFER_FAIL) if batch.slot.motion.goes_on else 0)
+        self.reject(batch, [p for p, code in codes.items() if code == Code.CHECKSUM_MISMATCH])
+        _note_failures(batch, {position: code for position, code in codes.items() if code != 0})
+        return {position: group.object_bytes for position, code in codes.items() if code == 0}
+
+    def _collect(self, batch: Batch, some: slice, buffer: int, size: int) -> dict[int, int]:
+        """For each of some positions, 0 if its row has its object now, or a code."""
+        job, positions = batch.run.job, batch.positions[some]
+        keys_of = {position: self._objects.keys_at(job, position) for position in positions}
+        keys = [key for its_keys in keys_of.values() for key in its_keys]
+        places = range(buffer, buffer + len(keys) * size, size)
+        read = self.calls.get(
+            keys, [[one] for one in places], [[size]] * len(keys), range(1, size + 1), batch.slot.motion
+        )
+        fetched, codes = Fetched(dict(zip(keys, zip(places, read, strict=True), strict=True))), {}
+        for position, row in zip(positions, batch.slot.addresses[some], strict=False):
+            if errors := [code for code in map(fetched.size_of, keys_of[position]) if code < 0]:
+                codes[position] = max(errors, key=is_indeterminate)
+            else:
+                is_whole = collect_heads(self._objects, job, batch.group, position, fetched, row)
+                codes[position] = 0 if is_whole else int(Code.CHECKSUM_MISMATCH)
+        return codes
 
 
 def _note_failures(batch: Batch, failed: dict[int, int]) -> None:

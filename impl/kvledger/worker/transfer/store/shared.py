@@ -6,20 +6,17 @@ A get through the store client then finds out.
 """
 
 import ctypes
-from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import groupby
-from operator import attrgetter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
 
 from kvledger.local_store.shared_memory import Located, SharedMemory
-from kvledger.mooncake.ssd_parts import Part
 from kvledger.worker.memory.checksum import ENTRY_BYTES
-from kvledger.worker.memory.one_pass import Objects
+from kvledger.worker.memory.one_pass import Objects, OnePass
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.batch import Batch, JobRun, Sizes
-from kvledger.worker.transfer.head_ranges import head_bytes, ranges_into_row, source_bytes
+from kvledger.worker.transfer.head_ranges import collect_heads, head_bytes, source_bytes
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.store.calls import StoreCalls
 from kvledger.worker.transfer.store.locations import Locations
@@ -37,39 +34,48 @@ class SharedSource:
     shared: SharedMemory
     located: Located
     begun: float
+    sizes: Sizes = field(default_factory=dict)
+    """The stored size of each object that was read."""
 
     def read(self, batch: Batch) -> Sizes:
         """Copy each object into its row."""
-        sizes = {}
-        for row, position in enumerate(batch.positions):
-            if batch.group.form.of:
-                ranges = ranges_into_row(self.calls.objects, batch.run.job, batch.group, position, batch.address(row))
-                size = self._read_parts(ranges)
-            else:
-                size = self.located.read(batch.run.keys[position], batch.address(row), batch.group.most_stored_bytes)
-            if size:
-                sizes[position] = size
+        sizes, group, job = {}, batch.group, batch.run.job
+        for position, row in zip(batch.positions, batch.slot.addresses, strict=False):
+            if not group.form.of:
+                sizes[position] = self.located.read(batch.run.keys[position], row, group.most_stored_bytes)
+            elif collect_heads(self.calls.objects, job, group, position, self.located, row):
+                sizes[position] = group.object_bytes
+        sizes = {position: size for position, size in sizes.items() if size}
+        self.sizes |= sizes
         return sizes
 
-    def _read_parts(self, parts: Sequence[Part]) -> int:
-        """The bytes that were read, or 0 if an object has failed. Its part of the row may then hold anything."""
-        sizes = [
-            self.located.read_ranges(key, whole, [(part.address, part.size, part.offset) for part in its_parts])
-            for (key, whole), its_parts in groupby(parts, attrgetter("key", "whole"))
-        ]
-        return sum(sizes) if all(sizes) else 0
+    def find(
+        self, run: JobRun, group: ObjectGroup, loop: OnePass, positions: Sequence[int]
+    ) -> Iterator[tuple[list[int], Objects]]:
+        """For the copy loop, which reads plain objects where they lie. It must never read an object of an impossible size.
 
-    def find(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
-        """For the copy loop, which reads the objects where they lie. It must never read an object of another size."""
+        Encrypted objects come in portions, and each portion overwrites the one before.
+        """
         if group.form.of:
-            return self._find_heads(run, group, positions)
-        found, addresses, right_size = [], [], group.object_bytes
-        for position in positions:
-            address, size = self.located.objects.get(run.keys[position], ABSENT)
-            if size == right_size:
-                found.append(position)
-                addresses.append(address)
-        return found, Objects.at(addresses, group.layout.object_bytes, group.checksum.trailer_bytes)
+            found, objects = self._find_heads(run, group, positions)
+            self.sizes |= dict.fromkeys(found, group.object_bytes)
+            yield found, objects
+            return
+        whole, packed = group.object_bytes, loop.packed_sizes if group.may_be_packed else ()
+        for places in self._places(run, loop, positions, whole):
+            sizes = {position: size for position, (_, size) in places.items() if size == whole or size in packed}
+            self.sizes |= sizes
+            yield list(sizes), loop.objects([places[p][0] for p in sizes], list(sizes.values()), group.checksum)
+
+    def _places(
+        self, run: JobRun, loop: OnePass, positions: Sequence[int], most: int
+    ) -> Iterator[dict[int, tuple[int, int]]]:
+        if not self.calls.objects.memory_is_encrypted:
+            yield {position: self.located.objects.get(run.keys[position], ABSENT) for position in positions}
+            return
+        for some, rows in loop.private_rows(len(positions)):
+            pairs = zip(positions[some], rows, strict=True)
+            yield {position: (row, self.located.read(run.keys[position], row, most)) for position, row in pairs}
 
     def _find_heads(self, run: JobRun, group: ObjectGroup, positions: Sequence[int]) -> tuple[list[int], Objects]:
         """The same for heads that lie in the objects of another tensor parallel size."""
@@ -89,12 +95,12 @@ class SharedSource:
                 trailers.append(ctypes.string_at(entries, piece.heads * ENTRY_BYTES))
         return found, Objects(np.array(bases, np.int64).reshape(len(found), group.layout.parts), b"".join(trailers))
 
-    def count(self, checked: Sizes, right: Sequence[int]) -> None:
+    def count(self, checked: int, right: Sequence[int]) -> None:
         """Add the objects that have passed their check to the metrics, as if a get had read them."""
         begun, self.begun = self.begun, self.calls.clock()
         if right:
-            self.calls.count_shared_get([checked[p] for p in right], self.begun - begun)
-        if len(right) < len(checked):
+            self.calls.count_shared_get([self.sizes[p] for p in right], self.begun - begun)
+        if len(right) < checked:
             self.shared.say_once(NO_PROOF)
 
 

@@ -72,7 +72,6 @@ class StagedThreads(TransferThreads):
             staging,
             SendQueue(context.clock),
             refused_retry_s=settings.refused_retry_s,
-            compress=settings.compression == "zstd",
             keepers=self.keepers,
         )
         prefetchers = {tier: keeper.prefetcher for tier, keeper in zip(context.tiers, self.keepers, strict=True)}

@@ -8,7 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvledger.keys import CHECKED, COMPRESSED, Form, Heads, KeySpace
-from kvledger.worker.memory.compression import pack, unpack
+from kvledger.worker.memory.zstd_objects import decompress
+from tests.support.zstd import compress
 
 KV = torch.randn(4096, generator=torch.Generator().manual_seed(0)).bfloat16().view(torch.uint8).numpy()
 
@@ -16,16 +17,16 @@ KV = torch.randn(4096, generator=torch.Generator().manual_seed(0)).bfloat16().vi
 @given(st.binary(min_size=1, max_size=64), st.integers(1, 200))
 def test_any_object_comes_back_and_never_grows(pattern, times):
     row = np.frombuffer(pattern * times, np.uint8).copy()
-    size = pack(row)
+    size = compress(row)
     row[size:] = 0xAA
     assert size <= len(row)
-    assert unpack(row, size)
+    assert decompress(row, size)
     assert row.tobytes() == pattern * times
 
 
 def test_bf16_values_shrink_and_have_the_documented_layout():
     row = KV.copy()
-    size = pack(row)
+    size = compress(row)
     assert size < 0.72 * len(KV)
     assert row[:4096].tobytes() == KV[0::2].tobytes()
     assert zstandard.decompress(row[4096:size].tobytes(), max_output_size=4096) == KV[1::2].tobytes()
@@ -36,9 +37,9 @@ def test_damaged_data_raises_nothing_and_stays_within_its_row(size, damage):
     memory = np.full(3 * len(KV), 7, np.uint8)
     row = memory[len(KV) : -len(KV)]
     row[:] = KV
-    pack(row)
+    compress(row)
     row[list(damage)] = list(damage.values())
-    assert unpack(row, size) in (True, False)
+    assert decompress(row, size) in (True, False)
     assert (memory[: len(KV)] == 7).all()
     assert (memory[-len(KV) :] == 7).all()
 
@@ -48,7 +49,7 @@ def test_a_frame_of_another_object_is_refused(odd_bytes):
     frame = np.frombuffer(zstandard.compress(bytes(odd_bytes)), np.uint8)
     row = KV.copy()
     row[4096 : 4096 + len(frame)] = frame
-    assert not unpack(row, 4096 + len(frame))
+    assert not decompress(row, 4096 + len(frame))
 
 
 def test_only_a_compressing_engine_of_the_same_size_reads_format_3():

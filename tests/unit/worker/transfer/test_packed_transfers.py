@@ -1,0 +1,259 @@
+"""bf16 KV on each way into a tier and back, between engines of any tensor parallel size."""
+
+import ctypes
+import functools
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+import pytest
+import torch
+
+from harness.packed import unpacked
+from kvledger.keys import ENCRYPTED, PACKED, Form
+from kvledger.local_store.encrypted_memory import EncryptedLocated
+from kvledger.local_store.shared_memory import Located
+from kvledger.mooncake.codes import Code
+from kvledger.protocol import Kind, Result
+from kvledger.secret import Secret
+from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Stored
+from kvledger.worker.memory import one_pass, packing
+from kvledger.worker.memory.intact import IntactCheck
+from kvledger.worker.transfer.keeper.copies import copy_down
+from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
+from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
+from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.send_queue import SendQueue
+from kvledger.worker.transfer.store import batches
+from tests.support.bf16 import like_kv
+from tests.support.ciphers import decrypted_bytes, name_of
+from tests.support.secret_files import FIRST
+from tests.support.watched import for_rank
+from tests.unit.worker.ranks import PASSED, SETTINGS, Rank
+
+SECRET = Secret(FIRST)
+BLOCKS = (5, 2, 7, 4, 1, 6, 3, 0)
+KV = like_kv((3, 8, 4, 10, 128))
+"""Three layers of eight blocks of four heads. Block 4 is noise, and so are two heads of block 6."""
+KV[:, 4] = np.random.default_rng(0).integers(0, 0x7F00, KV[:, 4].shape)
+KV[:, 6, :2] = KV[:, 4, :2]
+HEAD_BYTES = KV[:, 0, 0].nbytes
+DONE = [(Result.DONE, ())]
+PROTECTIONS = {
+    "plain": {"format": PACKED},
+    "store_secret": {"format": PACKED, "store_secrets": (SECRET,)},
+    "secret_file": {"format": ENCRYPTED, "secrets": (SECRET,)},
+}
+SOURCES = ["store", "shared memory", "disk"]
+
+portable_loops = functools.cache(lambda: packing.PackLoops(is_fast=False, cpu_features=""))
+
+
+@pytest.fixture(autouse=True)
+def small_portions(monkeypatch):
+    monkeypatch.setattr(one_pass, "PRIVATE_BYTES", 6 * HEAD_BYTES)
+    monkeypatch.setattr(batches, "BUFFER_BYTES", 13 * HEAD_BYTES)
+    packing.pack_loops()
+    monkeypatch.setattr(packing, "has_fast_path", lambda: True)
+
+
+def opened(folder, context):
+    tier = DiskTier(folder)
+    tier.open()
+    return for_rank(tier, context)
+
+
+class PackingRank(Rank):
+    """The last of `shards` ranks, or rank `shard` if it only saves."""
+
+    def __init__(self, protection="plain", *, shards=2, shard=-1, gpu=False, dtype=torch.bfloat16, **settings):
+        self.kv = torch.from_numpy(KV.view(np.int16)).chunk(shards, dim=2)[shard]
+        self.cache = self.kv.clone(memory_format=torch.contiguous_format)
+        settings = replace(SETTINGS, max_batch_bytes=1 << 20, **settings)
+        self._build(settings, list(self.cache.view(dtype)), shards, shard % shards, **PROTECTIONS[protection])
+        self.layout.via_buffer = gpu
+        self._add_staging(4, self.layout.object_bytes + self.context.objects.bytes_beside_kv)
+        self.protection, self.say_once = protection, lambda _: None
+
+    def save(self):
+        """Returns the plain objects by key."""
+        queue, job = SendQueue(self.clock), self.start(Kind.STORE, BLOCKS)
+        saver = StagedSave(self.context, self.staging, queue, refused_retry_s=1.0)
+        saver.gather(job, PASSED)
+        saver.send(queue.drain())
+        assert self.reports() == DONE
+        keys, found = self.context.objects.object_keys(job), self.backend.objects
+        if self.protection == "plain":
+            return {key: found[key] for key in keys}
+        return {key: decrypted_bytes(SECRET, key, found[name_of(SECRET, key)]) for key in keys}
+
+    def locate(self, keys):
+        own = getattr(self.context.store.calls.client, "cipher", None)
+        names = dict(zip(keys, own.names(keys) if own else keys, strict=True))
+        places = {key: (ctypes.addressof(self.memory[name]), len(self.memory[name])) for key, name in names.items()}
+        return EncryptedLocated(cast("Any", None), places, names, own) if own else Located(cast("Any", None), places)
+
+    def load(self, source, stored, plain, folder, of=0):
+        """`stored` is the store's memory, and `plain` has the same objects decrypted."""
+        self.cache.zero_()
+        load = StagedLoad(self.context, self.staging, self.staging.batch_objects)
+        if source == "store":
+            self.backend.objects = dict(stored)
+        elif source == "shared memory":
+            self.memory = {name: ctypes.create_string_buffer(data, len(data)) for name, data in stored.items()}
+            self.context.store.calls.shared = cast("Any", self)
+        else:
+            self.tier = opened(folder, self.context)
+            files = stored if self.protection == "secret_file" else plain
+            self.tier.tier.write_new(
+                [Stored(key, memoryview(data), len(data)) for key, data in files.items()], durable=False
+            )
+            load = TierLoad(self.context, self.staging, self.tier, Prefetcher(self.context, self.tier, self.staging))
+        forms = (Form(self.context.objects.key_space.format, of),) * len(BLOCKS) if of else ()
+        load.run(self.start(Kind.LOAD, BLOCKS, job_id=2, forms=forms), PASSED)
+        return self.reports()
+
+    def loaded(self):
+        """The blocks that have their KV. All other blocks must be empty."""
+        right = {block for block in range(8) if self.cache[:, block].equal(self.kv[:, block])}
+        assert not self.cache[:, sorted(set(range(8)) - right)].any()
+        return right
+
+
+def saved(protection, shards=2, *, sums=False, **options):
+    """What all ranks of an engine store: the store's memory, and the plain objects. With `sums`, files can be made of these."""
+    stored, plain = {}, {}
+    for shard in range(shards):
+        writer = PackingRank(protection, shards=shards, shard=shard, **options)
+        plain |= (PackingRank(shards=shards, shard=shard, **options) if sums else writer).save()
+        stored |= writer.backend.objects
+    return stored, plain
+
+
+def saved_for(source, protection, shards=2, **options):
+    return saved(protection, shards, sums=(source, protection) == ("disk", "store_secret"), **options)
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "rdma"])
+@pytest.mark.parametrize("gpu", [False, True])
+@pytest.mark.parametrize("protection", PROTECTIONS)
+def test_a_save_packs_each_head_and_leaves_noise_plain(protection, gpu, protocol):
+    rank = PackingRank(protection, protocol=protocol)
+    rank.layout.via_buffer = gpu
+    for block, data in zip(BLOCKS, rank.save().values(), strict=True):
+        if block == 4:
+            assert len(data) == 2 * HEAD_BYTES + 32
+        else:
+            assert len(data) < 0.75 * 2 * HEAD_BYTES
+            assert unpacked(data)[:-32] == KV[:, block, 2:].swapaxes(0, 1).tobytes()
+
+
+def test_an_object_is_packed_once_however_often_it_is_sent():
+    rank = PackingRank()
+    queue = SendQueue(rank.clock)
+    saver = StagedSave(rank.context, rank.staging, queue, refused_retry_s=1.0)
+    rank.store.answers["put", 2] = int(Code.NO_AVAILABLE_HANDLE)
+    saver.gather(rank.start(Kind.STORE, BLOCKS), PASSED)
+    saver.send(queue.drain())
+    assert rank.reports() == []
+    rank.store.answers = {}
+    saver.send(queue.drain())
+    assert (rank.reports(), rank.backend.objects) == (DONE, PackingRank().save())
+
+
+@pytest.mark.parametrize("options", [{"compression": "off"}, {"dtype": torch.float32}, {"slow": True}], ids=str)
+@pytest.mark.parametrize("protection", PROTECTIONS)
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_rank_that_writes_plain_objects_loads_packed_ones(tmp_path, monkeypatch, protection, source, options):
+    objects, options = saved_for(source, protection), dict(options)
+    if options.pop("slow", False):
+        monkeypatch.setattr(packing, "has_fast_path", lambda: False)
+        monkeypatch.setattr(packing, "pack_loops", portable_loops)
+    assert set(map(len, PackingRank(protection, **options).save().values())) == {2 * HEAD_BYTES + 32}
+    reader = PackingRank(protection, **options)
+    assert (reader.load(source, *objects, tmp_path), reader.loaded()) == (DONE, set(BLOCKS))
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "rdma"])
+@pytest.mark.parametrize("gpu", [False, True])
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize(
+    ("protection", "shards"), [*((one, n) for one in ("plain", "store_secret") for n in (1, 2, 4)), ("secret_file", 2)]
+)
+def test_a_hit_gives_the_saved_bytes(tmp_path, protection, shards, source, gpu, protocol):
+    objects = saved_for(source, protection, shards, protocol=protocol)
+    reader = PackingRank(protection, gpu=gpu, protocol=protocol)
+    assert reader.load(source, *objects, tmp_path, of=0 if shards == 2 else shards) == DONE
+    assert reader.loaded() == set(BLOCKS)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_block_is_put_together_from_a_plain_and_a_packed_object(tmp_path, source):
+    stored, plain = saved("plain", protocol="rdma")
+    assert {len(data) > 2 * HEAD_BYTES for key, data in plain.items() if key.endswith("06")} == {True, False}
+    reader = PackingRank(shards=1, protocol="rdma")
+    assert (reader.load(source, stored, plain, tmp_path, of=2), reader.loaded()) == (DONE, set(BLOCKS))
+
+
+DAMAGES = {
+    "a value": lambda data, _: data[: len(data) * 4 // 5] + bytes(8) + data[len(data) * 4 // 5 + 8 :],
+    "the magic": lambda data, _: b"x" + data[1:],
+    "an end": lambda data, _: data[:15] + b"\x7f" + data[16:],
+    "cut off": lambda data, _: data[: len(data) * 4 // 5],
+    "tiny": lambda data, _: data[:7],
+    "another block": lambda _, other: other,
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("gpu", [False, True])
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("shards", [1, 2, 4])
+def test_a_damaged_object_reaches_no_block_and_is_removed(tmp_path, shards, source, gpu, damage):
+    stored, _ = saved("plain", shards)
+    key = f"kvl6@n.e@r{shards - 1}of{shards}@g0@00"
+    stored[key] = DAMAGES[damage](stored[key], stored[key[:-1] + "3"])
+    reader = PackingRank(gpu=gpu)
+    ((result, bad),) = reader.load(source, stored, stored, tmp_path, of=0 if shards == 2 else shards)
+    assert (result is Result.DONE, bad, reader.loaded()) == (False, (7,), set(BLOCKS) - {0})
+    assert key not in reader.backend.objects
+    assert source != "disk" or not any(reader.tier.tier.has_each([key]))
+
+
+def test_a_buffer_whose_get_may_still_write_is_not_used_again(tmp_path):
+    reader = PackingRank()
+    reader.store.answers["get", BLOCKS[0]] = int(Code.TRANSFER_FAIL)
+    reader.load("store", *saved("plain", 1), tmp_path, of=1)
+    assert (len(reader.calls()), reader.loaded()) == (1, {2, 7})
+    assert reader.context.store.buffers.quarantined_bytes() > 0
+    assert reader.staging.quarantined() > 0
+
+
+@pytest.mark.parametrize("source", ["store", "disk"])
+def test_a_rank_that_cannot_unpack_says_so_and_removes_nothing(tmp_path, caplog, source):
+    stored, plain = saved("plain")
+    reader = PackingRank()
+    reader.context.objects.one_pass.clear()
+    assert reader.load(source, stored, plain, tmp_path) != DONE
+    assert "set compression to 'off'" in caplog.text
+    assert reader.backend.objects == stored if source == "store" else all(reader.tier.tier.has_each(list(plain)))
+
+
+def test_a_copy_from_encrypted_memory_to_a_file_stays_packed_and_gets_its_sums(tmp_path):
+    rank, with_sums = PackingRank("store_secret"), PackingRank().save()
+    assert not any(data == with_sums[key] for key, data in rank.save().items())
+    tier, job = opened(tmp_path, rank.context), rank.start(Kind.LOAD, BLOCKS[:4], job_id=2)
+    (group,) = rank.context.objects.object_groups(job)
+    copy_down(rank.context, tier, job, group, rank.staging.take(4, 0.0))
+    for key in rank.context.objects.object_keys(job):
+        assert Path(tier.tier.path(key)).read_bytes() == with_sums[key]
+
+
+def test_the_check_of_a_conversion_needs_no_model():
+    for key, data in saved("plain")[1].items():
+        row = np.frombuffer(data, np.uint8).copy()
+        assert IntactCheck()(key, row)
+        row[100] ^= 1
+        assert not IntactCheck()(key, row)
