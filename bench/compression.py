@@ -97,7 +97,7 @@ def _held_share(side: str, kv: torch.Tensor, store_bytes: int) -> float:
         max_model_len=(PROMPT_BLOCKS + 1) * transfer.BLOCK,
         max_num_batched_tokens=2 * PROMPT_BLOCKS * transfer.BLOCK,
     )
-    block_bytes, counts = kv[:, 0].nbytes, []
+    block_bytes, counts = int(kv[:, 0].nbytes), list[int]()
     prompts = store_bytes // (PROMPT_BLOCKS * block_bytes)
     with by_default(side, store_bytes) as store, store.environment():
         engine = BenchEngine(side, shape, memory=lambda _: kv.clone(), **store.settings)

@@ -38,7 +38,8 @@ class _Reader:
 
     def number_for_each(self, count: int, planes: int) -> Array:
         bits = [np.unpackbits(self.take(-(-count // 8)), count=count, bitorder="little") for _ in range(planes)]
-        return np.sum([plane << digit for digit, plane in enumerate(bits)], axis=0)
+        numbers: Array = np.sum([plane << digit for digit, plane in enumerate(bits)], axis=0)
+        return numbers
 
 
 def _run(reader: _Reader, values: int) -> bytes:

@@ -6,7 +6,9 @@ import zstandard
 
 def compress(row) -> int:
     """Compress the object that fills `row`. Returns how many bytes from the row's start are to be stored."""
-    parameters = zstandard.ZstdCompressionParameters(window_log=17, write_content_size=False)
+    parameters = zstandard.ZstdCompressionParameters(
+        strategy=zstandard.STRATEGY_FAST, hash_log=6, min_match=7, window_log=17, write_content_size=False
+    )
     frame = zstandard.ZstdCompressor(compression_params=parameters).compress(row[1::2].tobytes())
     stored = row[::2].tobytes() + frame
     if len(row) % 2 or len(stored) >= len(row):

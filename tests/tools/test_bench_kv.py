@@ -4,7 +4,6 @@ import math
 
 import pytest
 import torch
-from kvledger.worker.memory.compression import pack
 
 from bench import simulated_kv, transfer
 from bench.connectors import CONNECTORS
@@ -17,6 +16,7 @@ from bench.replay.arrival import Arrival
 from bench.replay.engine import Layout, Scaled, shape_for
 from bench.replay.models import MODELS
 from kvledger_conformance.engine import compat
+from tests.support.zstd import compress
 
 pytestmark = pytest.mark.covers("bench/")
 MODULE, NAME = CONNECTORS[KVLEDGER]
@@ -37,7 +37,7 @@ def test_a_cache_is_bf16_and_compresses_as_real_kv_does(shape, memory):
     assert layer.dtype == compat.make_config(shape, NAME, MODULE, {}).model_config.dtype == torch.bfloat16
     assert layer[0, 0].nbytes % 512 == 0
     data = layer[:64].clone().flatten().view(torch.uint8).numpy()
-    assert len(data) / pack(data) == pytest.approx(1.45, abs=0.02)
+    assert len(data) / compress(data) == pytest.approx(1.45, abs=0.02)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])

@@ -371,7 +371,7 @@ class RankSide:
         return results
 
     def _tell_packed_share(self) -> None:
-        share = self._threads.save.context.objects.packed_share
+        share = self._threads.packed_share()
         if share is not None and abs(share - self._told_share) > SHARE_STEP:
             self._told_share = share
             self._results.packed_shares.append((self._rank, share))

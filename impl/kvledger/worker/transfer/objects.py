@@ -127,12 +127,6 @@ class RankObjects:
         return self.checksum.trailer_bytes + (ENCRYPTION_BYTES if self.key_space.secrets else 0)
 
     @property
-    def packed_share(self) -> float | None:
-        """The stored size of recent objects, as a share of their plain size. None before the first object is packed."""
-        shares = [packer.share for packer in self.packers.values() if packer.share is not None]
-        return max(shares, default=None) if self.packers else 1.0
-
-    @property
     def memory_is_encrypted(self) -> bool:
         """Whether the cipher proves all bytes that come from the store's memory."""
         return bool(self.key_space.memory_secrets)

@@ -73,6 +73,10 @@ class RankThreads:
         """Rows of staging memory in quarantine."""
         return 0
 
+    def packed_share(self) -> float | None:
+        """The stored size of recent objects, as a share of their plain size. None if that is not known."""
+        return None
+
     def obstacle(self, kind: Kind, given_up: Collection[int]) -> str:  # noqa: ARG002
         """Why no job of this kind can be run now; empty if it can."""
         return "no KV cache layers"

@@ -157,6 +157,10 @@ class StagedThreads(TransferThreads):
     def _report_lost(self, job_id: int, bad: tuple[int, ...]) -> None:
         self._context.ledger.finish(job_id, Result.INDETERMINATE, bad)
 
+    def packed_share(self) -> float | None:
+        packers = self._context.objects.packers.values()
+        return max((one.share for one in packers if one.share is not None), default=None) if packers else 1.0
+
     def quarantined_rows(self) -> int:
         return sum(area.quarantined() for area in self._areas)
 
