@@ -42,6 +42,7 @@ from bench.replay.trace import Trace
 from harness.children import run_module
 from kvledger.analysis.sizing.fleet import Fleet
 from kvledger.analysis.sizing.period import Period
+from kvledger.cache.packed_size import GAIN
 from kvledger.scheduler.request_log.format import Facts
 
 PLANNED, PLANNED_BACK, ENDLESS = CALCULATED = "plan, memory", "plan, write-back", "plan, endless store"
@@ -107,7 +108,7 @@ def _runs(options: Options, parts: Sequence[str]) -> Iterator[Run]:
                         yield Run(gib, f"{commit or KVLEDGER}, {tier}", replace(case, folder=tier == "folder"), commit)
             if "write_back" in parts:
                 yield Run(gib, WRITE_BACK, replace(case, write_back=True))
-            if "compression" in parts and not model.end_mib:  # no real states are at hand
+            if "compression" in parts and model.bf16:
                 yield Run(gib, "kvledger, not packed", replace(case, compression="off"))
 
 
@@ -145,9 +146,10 @@ def _computed(hit_blocks: int, trace: Trace, options: Options) -> float:
 def _curve(name: str, hits: Sequence[tuple[Run, int]], trace: Trace, options: Options) -> Curve:
     model = MODELS[name]
     curve = Curve(name, f"{model.title}: size of the store, GiB", COMPUTED_SHARE, log_x=True)
+    gain = GAIN if model.bf16 else 1.0
     facts = Facts(
-        token_bytes=model.token_kib * 2**10,
-        state_bytes=model.end_mib * 2**20,
+        token_bytes=model.token_kib * 2**10 / gain,
+        state_bytes=model.end_mib * 2**20 / (gain if model.window else 1.0),
         cache_size=shape_for(trace.arrivals, Scaled(model)).num_blocks,
         cache_per_token=1 / BLOCK_TOKENS,
         cache_per_state=model.window // BLOCK_TOKENS or bool(model.end_mib),

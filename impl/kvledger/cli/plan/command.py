@@ -45,7 +45,9 @@ def plan(
     kv_cache_dtype: Annotated[
         str | None, typer.Option(metavar="TYPE", help="The KV cache data type for --model, such as bf16 or fp8.")
     ] = None,
-    token_size: Annotated[int | None, _size("The size of one token's KV in the store, such as 320KiB.")] = None,
+    token_size: Annotated[
+        int | None, _size("The size of one token's KV in the store, after any packing, such as 221KiB.")
+    ] = None,
     state_size: Annotated[
         int | None, _size("The size of one prompt's Mamba state and sliding windows, such as 185MiB.")
     ] = None,

@@ -2,6 +2,7 @@
 
 import ctypes
 import functools
+from base64 import b64decode
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
@@ -29,6 +30,7 @@ from kvledger.worker.transfer.send_queue import SendQueue
 from kvledger.worker.transfer.store import batches
 from tests.support.bf16 import like_kv
 from tests.support.ciphers import decrypted_bytes, name_of
+from tests.support.samples import sample
 from tests.support.secret_files import FIRST
 from tests.support.watched import for_rank
 from tests.unit.worker.ranks import PASSED, SETTINGS, Rank
@@ -249,6 +251,19 @@ def test_a_copy_from_encrypted_memory_to_a_file_stays_packed_and_gets_its_sums(t
     copy_down(rank.context, tier, job, group, rank.staging.take(4, 0.0))
     for key in rank.context.objects.object_keys(job):
         assert Path(tier.tier.path(key)).read_bytes() == with_sums[key]
+
+
+@pytest.mark.parametrize("protection", PROTECTIONS)
+def test_the_first_objects_of_this_format_still_hit(monkeypatch, tmp_path, protection):
+    stored, kv = sample("packed-47b195ce"), np.zeros((1, 8, 4, 18, 128), "<u2")
+    kv[0, 5, 2:] = np.frombuffer(b64decode(stored["kv"]), "<u2").reshape(2, 18, 128)
+    monkeypatch.setitem(globals(), "KV", kv)
+    monkeypatch.setitem(globals(), "BLOCKS", (5,))
+    objects = {name: b64decode(data) for name, data in stored["objects"][protection].items()}
+    assert sum(map(len, objects.values())) < 0.8 * kv[0, 5, 2:].nbytes
+    reader = PackingRank(protection)
+    assert reader.load("store", objects, {}, tmp_path) == DONE
+    assert reader.cache.equal(reader.kv)
 
 
 def test_the_check_of_a_conversion_needs_no_model():
