@@ -1,13 +1,14 @@
 """The loops that pack and unpack bf16 values without loss. `docs/internals/formats.md` describes the bytes.
 
 Signs and mantissas are noise, and stay as they are. An exponent lies near the mean of its neighbours, so its distance to that
-mean gets a short code. The codes lie in *planes*, with one bit for each value. So a processor handles the codes of 64 values with
-one instruction, and needs no wider vectors than those of AVX2.
+mean gets a short code. The codes lie in *planes*, with one bit for each value. So one instruction handles the codes of 64 or 256
+values, and needs no wider vectors than those of AVX2.
 
-The logic is written once. Only the three steps of `_Steps` have a second form, for processors without a fast path.
+The logic is written once. Only the steps of `_Steps` have a second form, for processors with special instructions.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from kvledger.runtime.llvm_code import U8, U16, U32, U64, Function, Value, Variable, vector
 from kvledger.worker.memory.copy_loop import UNPACKED_BYTES
@@ -36,41 +37,72 @@ _LEAST, _MOST = min(DISTANCES), max(DISTANCES)
 _CODES = [DISTANCES.index(one) if one <= _MOST else 0 for one in range(_LEAST, _LEAST + 16)]
 """By distance. An outlier gets a short code, and its exponent follows later."""
 
+Moves = list[tuple[int, Value]]
+
+
+class Instructions(NamedTuple):
+    """What the loops may use. Without both, they work on any processor."""
+
+    avx2: bool = False
+    bmi2: bool = False
+
 
 class _Steps:
-    """Each step is one instruction if `is_fast`, which needs AVX2 and BMI2. Otherwise it works on any processor."""
+    """To *extract* bits is to close the gaps between those that a mask selects, and to *deposit* them is the opposite.
 
-    def __init__(self, code: Function, *, is_fast: bool) -> None:
-        self._code, self._is_fast = code, is_fast
+    Both work within words of 64 bits. BMI2 does that to a word on its way, and any other processor to whole planes, four words at
+    a time. So a caller uses both forms, one of which does nothing.
+    """
+
+    def __init__(self, code: Function, instructions: Instructions) -> None:
+        self._code, self._has = code, instructions
 
     def look_up(self, table: Sequence[int], indices: Value) -> Value:
         """For each lane, its entry of 16 bytes."""
-        if self._is_fast:
+        if self._has.avx2:
             return self._code.call("llvm.x86.avx2.pshuf.b", _BYTES, self._code.value([*table] * 2, _BYTES), indices)
         entries = [self._code.value(one, _BYTES) for one in table]
         for bit in (1, 2, 4, 8):
             entries = list(map(((indices & bit) > 0).choose, entries[1::2], entries[::2]))
         return entries[0]
 
-    def deposit(self, bits: Value, mask: Value) -> Value:
-        """The lowest bits go to the places that the mask has set."""
-        if self._is_fast:
-            return self._code.call("llvm.x86.bmi.pdep.64", U64, bits, mask)
-        for shift, movers in reversed(_moves(mask)):
-            bits = bits & ~movers | bits << shift & movers
-        return bits & mask
+    def deposit_word(self, bits: Value, mask: Value) -> Value:
+        return self._code.call("llvm.x86.bmi.pdep.64", U64, bits, mask) if self._has.bmi2 else bits
 
-    def extract(self, bits: Value, mask: Value) -> Value:
-        """The opposite of `deposit`."""
-        if self._is_fast:
-            return self._code.call("llvm.x86.bmi.pext.64", U64, bits, mask)
-        bits &= mask
-        for shift, movers in _moves(mask):
-            bits = bits & ~movers | (bits & movers) >> shift
-        return bits
+    def extract_word(self, bits: Value, mask: Value) -> Value:
+        return self._code.call("llvm.x86.bmi.pext.64", U64, bits, mask) if self._has.bmi2 else bits
+
+    def deposit_planes(self, planes: Sequence[Value], mask: Value, size: Value) -> None:
+        self._change_planes(planes, mask, size, _deposited)
+
+    def extract_planes(self, planes: Sequence[Value], mask: Value, size: Value) -> None:
+        self._change_planes(planes, mask, size, _extracted)
+
+    def _change_planes(
+        self, planes: Sequence[Value], mask: Value, size: Value, change: Callable[[Value, Value, Moves], Value]
+    ) -> None:
+        if self._has.bmi2:
+            return
+        with self._code.each(size, _LANES) as at:
+            moves = _moves(places := self._code.load(mask + at, _PLANE))
+            for plane in planes:
+                self._code.store(plane + at, change(self._code.load(plane + at, _PLANE), places, moves))
 
 
-def _moves(mask: Value) -> list[tuple[int, Value]]:
+def _deposited(bits: Value, mask: Value, moves: Moves) -> Value:
+    for shift, movers in reversed(moves):
+        bits ^= (bits ^ bits << shift) & movers
+    return bits & mask
+
+
+def _extracted(bits: Value, mask: Value, moves: Moves) -> Value:
+    bits &= mask
+    for shift, movers in moves:
+        bits = bits & ~movers | (bits & movers) >> shift
+    return bits
+
+
+def _moves(mask: Value) -> Moves:
     """Six shifts that close the gaps of a mask, and the bits that take part in each.
 
     A bit must move by the number of gaps below it. Each shift does one binary digit of that number, the lowest first.
@@ -106,7 +138,7 @@ def _count_ones(code: Function, plane: Value, size: Value) -> Value:
     return count.get()
 
 
-def pack_runs(*, is_fast: bool) -> Function:
+def pack_runs(instructions: Instructions) -> Function:
     """`pack_runs(base, offsets, groups, target, limit)`: packs so many groups, which lie at `base + offsets[i]`.
 
     It returns the address behind the packed bytes, or 0 once they pass `limit`. Both memories must be private.
@@ -115,7 +147,7 @@ def pack_runs(*, is_fast: bool) -> Function:
     base, offsets, groups, first_target, limit = code.arguments
     target, per_run = Variable(first_target), RUN_VALUES // GROUP_VALUES
     with code.each(groups, per_run) as first:
-        packer = _RunPacker(code, _Steps(code, is_fast=is_fast), base, offsets + first * 8)
+        packer = _RunPacker(code, _Steps(code, instructions), base, offsets + first * 8)
         packer.pack((groups - first).at_most(per_run), target)
         with code.when(target.get() > limit):
             code.give(0)
@@ -144,6 +176,7 @@ class _RunPacker:
             with packed:
                 target.set(body + groups * GROUP_VALUES + plane_bytes * 2)
                 for mask, planes in zip(self._beyond, self._levels, strict=True):
+                    self._steps.extract_planes(planes, mask, plane_bytes)
                     for plane in planes:
                         self._append_bits(plane, mask, plane_bytes, target)
                 self._append_outliers(plane_bytes, target)
@@ -196,7 +229,7 @@ class _RunPacker:
         open_word, count = Variable(code.value(0)), Variable(code.value(0))
         with code.each(size, 8) as at:
             places, used = code.load(mask + at, U64), count.get() & 63
-            bits = self._steps.extract(code.load(plane + at, U64), places)
+            bits = self._steps.extract_word(code.load(plane + at, U64), places)
             word = open_word.get() | bits << used
             code.store(begin + (count.get() >> 6) * 8, word)
             open_word.set((used + places.ones() < 64).choose(word, bits >> 1 >> (used ^ 63)))
@@ -216,7 +249,7 @@ class _RunPacker:
                 left.set(left.get() & left.get() - 1)
 
 
-def unpack_run(*, is_fast: bool) -> Function:
+def unpack_run(instructions: Instructions) -> Function:
     """`unpack_run(source, end, size, target)`: unpacks a run of `size` plain bytes, into `RUN_BYTES` private bytes.
 
     It returns the address behind the run, or 0 if the run does not end by `end`. The source may hold any bytes, and may change
@@ -224,7 +257,7 @@ def unpack_run(*, is_fast: bool) -> Function:
     """
     code = Function("unpack_run", 4)
     source, end, size, target = code.arguments
-    steps, cursor, plane_bytes = _Steps(code, is_fast=is_fast), Variable(source), size >> 4
+    steps, cursor, plane_bytes = _Steps(code, instructions), Variable(source), size >> 4
 
     def take(count: Value | int) -> Value:
         begin = cursor.get()
@@ -249,8 +282,9 @@ def unpack_run(*, is_fast: bool) -> Function:
             for number, plane in enumerate(level):
                 first = streams + stream_bytes * number + (count.get() >> 3)
                 bits = code.load(first, U64) >> skipped | code.load(first + 1, U64) << (code.value(8) - skipped)
-                code.store(plane + at, steps.deposit(bits, places))
+                code.store(plane + at, steps.deposit_word(bits, places))
             count.set(count.get() + places.ones())
+        steps.deposit_planes(level, mask, plane_bytes)
         return level
 
     header = take_private(code.value(HEADER_BYTES), HEADER_BYTES)

@@ -26,6 +26,7 @@ from kvledger.worker.memory.pack_loop import (
     MOST_RUN_BYTES,
     OVERREAD_BYTES,
     RUN_BYTES,
+    Instructions,
     pack_runs,
     unpack_run,
 )
@@ -36,19 +37,25 @@ _START = struct.Struct("<4sII")
 _END_BYTES = 4
 RECENT_OBJECTS = 32
 SLOW_BIT_MOVES = ("bdver4", "znver1", "znver2")
-"""These processors have BMI2, but take hundreds of cycles for the two instructions that the loops need."""
+"""These processors have BMI2, but take hundreds of cycles for the two instructions that the loops would use."""
 
 _packed = Scratch()
 
 
-def has_fast_path() -> bool:
-    """Whether this processor packs fast enough. Any other only unpacks, and more slowly."""
+def instructions_here() -> Instructions:
+    """Those that this processor has, and runs fast."""
     try:
         from llvmlite import binding as llvm
     except (ImportError, OSError):  # the ranks say so when they compile the copy loop
-        return False
+        return Instructions()
     features = llvm.get_host_cpu_features() if platform.machine() == "x86_64" else {}
-    return all(map(features.get, ("avx2", "bmi2", "popcnt"))) and llvm.get_host_cpu_name() not in SLOW_BIT_MOVES
+    has_bmi2 = features.get("bmi2", False) and llvm.get_host_cpu_name() not in SLOW_BIT_MOVES
+    return Instructions(avx2=features.get("avx2", False), bmi2=has_bmi2)
+
+
+def has_fast_path() -> bool:
+    """Whether this processor is known to pack fast enough. Any other only unpacks."""
+    return instructions_here().avx2
 
 
 def can_pack(size: int) -> bool:
@@ -108,12 +115,11 @@ class Header(NamedTuple):
 
 
 class PackLoops:
-    """The compiled loops. Without `is_fast`, they use no special instruction. Several threads may use them at once."""
+    """The compiled loops. Several threads may use them at once."""
 
-    def __init__(self, *, is_fast: bool, cpu_features: str | None = None) -> None:
-        self.is_fast = is_fast
-        self.pack = Compiled(str(pack_runs(is_fast=is_fast)), "pack_runs", 5, cpu_features, optimize=True)
-        self.unpack = Compiled(str(unpack_run(is_fast=is_fast)), "unpack_run", 4, cpu_features, optimize=True)
+    def __init__(self, instructions: Instructions, cpu_features: str | None = None) -> None:
+        self.pack = Compiled(str(pack_runs(instructions)), "pack_runs", 5, cpu_features, optimize=True)
+        self.unpack = Compiled(str(unpack_run(instructions)), "unpack_run", 4, cpu_features, optimize=True)
 
     def pass_round_trip(self) -> bool:
         """Packs and unpacks usual values with outliers, and noise. An encrypted object has no sum that would show a fault."""
@@ -135,7 +141,7 @@ def pack_loops() -> PackLoops | Unusable:
     if isinstance(loop := compiled_loop(), Unusable):
         return loop
     try:
-        loops = PackLoops(is_fast=has_fast_path())
+        loops = PackLoops(instructions_here())
         return loops if loops.pass_round_trip() else Unusable("unpacking changes the values here; report this")
     except Exception as error:  # noqa: BLE001 - plain objects only take more room
         return Unusable(f"llvmlite cannot compile the loops here: {error!r:.200}")
@@ -178,7 +184,7 @@ class Packer:
         if count * run_bytes % GROUP_BYTES or (np.diff(pieces.reshape(-1, GROUP_BYTES // step)) != step).any():
             return Unusable(f"a head's bytes are no multiple of {GROUP_BYTES}")
         if loops is None and not has_fast_path():
-            return Unusable("this processor lacks AVX2 or fast BMI2")
+            return Unusable("this processor lacks AVX2")
         found = loops or pack_loops()
         return found if isinstance(found, Unusable) else cls(found, runs, pieces.ravel()[:: GROUP_BYTES // step])
 

@@ -14,6 +14,7 @@ from harness.packed import unpacked
 from kvledger.cipher import Shape
 from kvledger.worker.memory import pack_loop, packing
 from kvledger.worker.memory.copy_loop import MALFORMED, Runs, Unpacking, Unusable, compiled_loop
+from kvledger.worker.memory.pack_loop import Instructions
 from kvledger.worker.memory.packing import CannotUnpackError, Header, Packer, PackLoops, plain_object
 from tests.support.bf16 import like_kv
 
@@ -22,10 +23,17 @@ KEY = "kvl6@n@r0@g0@00"
 
 @functools.cache
 def loops_of(kind):
-    return packing.pack_loops() if kind == "this processor" else PackLoops(is_fast=False, cpu_features="")
+    if kind == "this processor":
+        return packing.pack_loops()
+    if kind == "the plainest processor":
+        return PackLoops(Instructions(), cpu_features="")
+    here = packing.instructions_here()
+    if not here.avx2:
+        pytest.skip("this processor lacks AVX2")
+    return PackLoops(here._replace(bmi2=not here.bmi2))
 
 
-@pytest.fixture(params=["this processor", "the plainest processor"])
+@pytest.fixture(params=["this processor", "the plainest processor", "the other choice of BMI2"])
 def loops(request):
     return loops_of(request.param)
 
@@ -207,21 +215,27 @@ def test_the_loops_compile_for_other_processors(function, machine, cpu):
 
     llvm.initialize_all_targets()
     llvm.initialize_all_asmprinters()
-    module = llvm.parse_assembly(str(function(is_fast=machine == "x86_64")), llvm.create_context())
+    module = llvm.parse_assembly(str(function(Instructions(*[machine == "x86_64"] * 2))), llvm.create_context())
     module.verify()
     assert llvm.Target.from_triple(f"{machine}-unknown-linux-gnu").create_target_machine(cpu=cpu).emit_object(module)
 
 
 @pytest.mark.parametrize(
-    ("cpu", "features", "is_fast"),
-    [("znver3", "avx2 bmi2 popcnt", True), ("znver2", "avx2 bmi2 popcnt", False), ("ivybridge", "popcnt", False)],
+    ("cpu", "features", "used"),
+    [
+        ("znver3", "avx2 bmi2", (True, True)),
+        ("znver2", "avx2 bmi2", (True, False)),
+        ("ivybridge", "avx", (False, False)),
+    ],
 )
-def test_only_a_processor_with_a_fast_path_packs(monkeypatch, cpu, features, is_fast):
+def test_only_a_processor_with_avx2_packs_and_a_slow_bmi2_is_not_used(monkeypatch, cpu, features, used):
+    loops = loops_of("the plainest processor")
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     monkeypatch.setattr("llvmlite.binding.get_host_cpu_name", lambda: cpu)
     monkeypatch.setattr("llvmlite.binding.get_host_cpu_features", lambda: dict.fromkeys(features.split(), True))
-    monkeypatch.setattr(packing, "pack_loops", lambda: loops_of("the plainest processor"))
-    assert isinstance(Packer.of(dense(1, 4096)), Packer) == is_fast
+    monkeypatch.setattr(packing, "pack_loops", lambda: loops)
+    assert isinstance(Packer.of(dense(1, 4096)), Packer) == used[0]
+    assert packing.instructions_here() == used
 
 
 @pytest.mark.parametrize("offsets", [[0, 256, 512], [0, 512, 256, 768]], ids=["a rest", "scattered"])

@@ -22,6 +22,7 @@ from kvledger.tiers.disk.tier import DiskTier
 from kvledger.tiers.interface import Stored
 from kvledger.worker.memory import one_pass, packing
 from kvledger.worker.memory.intact import IntactCheck
+from kvledger.worker.memory.pack_loop import Instructions
 from kvledger.worker.transfer.keeper.copies import copy_down
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
@@ -50,7 +51,7 @@ PROTECTIONS = {
 }
 SOURCES = ["store", "shared memory", "disk"]
 
-portable_loops = functools.cache(lambda: packing.PackLoops(is_fast=False, cpu_features=""))
+portable_loops = functools.cache(lambda: packing.PackLoops(Instructions(), cpu_features=""))
 
 
 @pytest.fixture(autouse=True)
