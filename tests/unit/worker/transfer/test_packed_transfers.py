@@ -256,7 +256,7 @@ def test_a_copy_from_encrypted_memory_to_a_file_stays_packed_and_gets_its_sums(t
 
 @pytest.mark.parametrize("protection", PROTECTIONS)
 def test_the_first_objects_of_this_format_still_hit(monkeypatch, tmp_path, protection):
-    stored, kv = sample("packed-47b195ce"), np.zeros((1, 8, 4, 18, 128), "<u2")
+    stored, kv = sample("packed-35559511"), np.zeros((1, 8, 4, 18, 128), "<u2")
     kv[0, 5, 2:] = np.frombuffer(b64decode(stored["kv"]), "<u2").reshape(2, 18, 128)
     monkeypatch.setitem(globals(), "KV", kv)
     monkeypatch.setitem(globals(), "BLOCKS", (5,))
