@@ -92,6 +92,7 @@ def set_up(
         os.environ.update(WRITE_SOON | EVICT_UNUSED | dict(os.environ))
         folder.await_forgotten(settings.master_http)
         folder.served_by("")
+    no_buffer = f"local_buffer_size: Mooncake got no memory for a buffer of {buffer_bytes} bytes; use less"
     try:
         with quiet_start(module.MooncakeDistributedStore), private_if_loopback(hostname):
             native = (
@@ -116,13 +117,14 @@ def set_up(
                 )
             )
     except MemoryError as error:
-        remedy = f"local_buffer_size: Mooncake got no memory for a buffer of {buffer_bytes} bytes; use less"
-        raise StoreError("setup", None, remedy) from error
+        raise StoreError("setup", None, no_buffer) from error
     except Exception as error:
         raise StoreError("setup", None, f"{error}; {_setup_remedy(settings, segment_bytes, None, folder)}") from error
     if code != 0:
         close_handle(native, "set-up")
-        raise StoreError("setup", code, _setup_remedy(settings, segment_bytes, code, folder))
+        is_too_large = buffer_bytes > memory_available()  # Mooncake 0.3.15 has no error of its own for that
+        remedy = no_buffer if is_too_large else _setup_remedy(settings, segment_bytes, code, folder)
+        raise StoreError("setup", code, remedy)
     if is_locator(master) and (health := int(native.health_check())) != HEALTHY:
         close_handle(native, "set-up")
         raise StoreError("health_check", health, f"no master is found through {master}; start one, or correct it")
