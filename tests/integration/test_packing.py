@@ -1,5 +1,6 @@
 """Engines with bf16 KV and default settings, on a real local store."""
 
+import re
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -32,14 +33,14 @@ SHAPE = Shape(
     max_num_batched_tokens=256,
 )
 PROMPT = prompt_of(1, BLOCKS * SHAPE.block_size + 1)
-KV = simulated_kv.memory((8, SHAPE.num_blocks, HEADS, 16, 256), torch.bfloat16)
 
 
 class Engine:
-    """The writer's cache has `KV`, and that of any other engine is empty."""
+    """The writer's cache has values, and that of any other engine is empty."""
 
     def __init__(self, stack, *, ranks=1, writes=False, **settings):
-        self.caches = [one.contiguous() * writes for one in KV.chunk(ranks, dim=2)]
+        kv = simulated_kv.memory((8, SHAPE.num_blocks, HEADS, 16, 256), torch.bfloat16)
+        self.caches = [one.contiguous() * writes for one in kv.chunk(ranks, dim=2)]
         left = iter(self.caches)
         shape = replace(SHAPE, ranks=ranks)
         self.engine = BenchEngine(KVLEDGER, shape, memory=lambda _: next(left), decline_slow_loads=False, **settings)
@@ -69,7 +70,7 @@ def start(store):
 
 def test_the_store_holds_1_4_times_as_much_and_its_objects_have_one_size(start, store):
     _, kv = start(writes=True).serve()
-    used = read_metrics(f"127.0.0.1:{store.info.metrics_port}")["master_allocated_bytes"]
+    used = read_metrics(f"127.0.0.1:{store.info.metrics_port}")["allocated_bytes"]
     assert len(list_keys(store.info.metrics_port)) == BLOCKS
     assert used == BLOCKS * (176 << 10) < len(kv) / 1.4
 
@@ -116,6 +117,7 @@ def test_a_direct_engine_reads_no_packed_object_and_removes_none(start):
     assert start(**plain).serve() == (len(PROMPT) - 1, kv)
 
 
-def test_the_sizes_in_the_log_count_packed_blocks(start):
-    plans = [start(**own).engine.connector.scheduler_side.plan for own in ({}, {"compression": "off"})]
-    assert [plan.stored_bytes for plan in plans] == [176 << 10, 256 << 10]
+def test_the_log_counts_packed_blocks(start):
+    texts = [start(**own).engine.connector.scheduler_side.store_size_text for own in ({}, {"compression": "off"})]
+    packed, plain = (int(re.search(r"about ([\d,]+) tokens", text)[1].replace(",", "")) for text in texts)
+    assert packed / plain == pytest.approx(256 / 176, rel=0.01)

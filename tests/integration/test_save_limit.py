@@ -143,6 +143,7 @@ def noise(shape):
 @pytest.mark.parametrize(("memory", "gain"), [(kv_memory, 32 / 22), (noise, 1.0)], ids=["real values", "noise"])
 def test_the_limit_counts_bf16_blocks_as_they_are_stored(start, memory, gain):
     engine, document = start(replace(SHAPE, bf16=True), memory=memory), prompt_of(1, STORE_TOKENS * 7 // 4)
+    serve(engine, prompt_of(2, 4 * BLOCK))
     serve(engine, document)
     assert serve(engine, document) == pytest.approx(0.83 * gain * STORE_TOKENS, rel=0.02)
 

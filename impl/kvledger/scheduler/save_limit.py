@@ -44,7 +44,8 @@ class SaveLimit:
         self._readings = WorkQueue[None]("store-size", lambda _: self._read(), self._contained, limit=1)
         self._memory_bytes = memory_bytes
         self._is_lifted = False
-        self._block_bytes: float = self._plan.stored_bytes
+        self._plain_bytes = replace(self._plan, packs=False).stored_bytes
+        self._block_bytes: float = self._plain_bytes
         self._packed_shares: dict[int, float] = {}
         self._has_warned = False
 
@@ -60,10 +61,10 @@ class SaveLimit:
         return self._plan.end(int(LEFT_AFTER_EVICTION * self._memory_bytes / self._block_bytes))
 
     def hear(self, packed_shares: Iterable[tuple[int, float]]) -> None:
-        """What ranks have measured replaces the estimate, because one block too many would cost the whole prompt."""
+        """Blocks count as plain until ranks have measured them, because a few blocks too many would cost the whole prompt."""
         for rank, share in packed_shares:
             self._packed_shares[rank] = share
-            self._block_bytes = replace(self._plan, packs=False).stored_bytes * fmean(self._packed_shares.values())
+            self._block_bytes = self._plain_bytes * fmean(self._packed_shares.values())
 
     def arrived(self, request: "Request") -> None:
         """The store may have grown, so each request above the limit lets a thread ask the master again."""
