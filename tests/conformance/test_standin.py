@@ -22,7 +22,7 @@ Call = Callable[[Any, Any, int, int], Any]
 SCRIPT: list[tuple[str, Call]] = [
     ("register", lambda s, r, p, q: (s.register_buffer(p, SIZE), s.register_buffer(q, SIZE))),
     ("register twice", lambda s, r, p, q: s.register_buffer(p, SIZE)),
-    ("unregister what is not", lambda s, r, p, q: s.unregister_buffer(12345)),
+    ("unregister what is not", lambda s, r, p, q: s.unregister_buffer(12345) < 0),  # the code depends on the release
     ("health", lambda s, r, p, q: s.health_check()),
     ("put", lambda s, r, p, q: s.batch_put_from(["a", "b"], [p, p + 64], [64, 64], r)),
     ("put again, other bytes, other size", lambda s, r, p, q: s.batch_put_from(["a", "a"], [p + 128] * 2, [64, 32], r)),

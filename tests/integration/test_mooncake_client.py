@@ -410,7 +410,8 @@ def native_handle(code: int, health: int) -> Mock:
 
 def set_up(handle: Mock, address: str, segment_bytes: int = 0, **extra: Any) -> MooncakeClient:
     settings = storage_of({"master_server_address": address, **extra}).client()
-    module = SimpleNamespace(MooncakeDistributedStore=lambda: handle, ReplicateConfig=SimpleNamespace)
+    native_class = type("Store", (), {"__new__": lambda _: handle})
+    module = SimpleNamespace(MooncakeDistributedStore=native_class, ReplicateConfig=SimpleNamespace)
     opened = native_setup.set_up(module, settings, "h", segment_bytes, 0, None)
     return MooncakeClient(opened, settings, segment_bytes=segment_bytes, buffer_bytes=0, name="test")
 

@@ -17,6 +17,7 @@ from typing import Any
 
 from kvledger.errors import StoreError
 from kvledger.local_store import daemon_socket, memory_files
+from kvledger.mooncake.host.installed import installed_version
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
 from tests.support.limits import HANG_S
@@ -42,6 +43,7 @@ def other_account() -> Iterator[Callable[..., Any]]:
 def _give_up_root() -> None:
     for name in ("mooncake.store", "encodings.idna"):
         importlib.import_module(name)
+    installed_version()  # it imports more, and this Python may lie where only root can read
     os.chdir("/")
     os.setgroups([])
     os.setgid(NOBODY)

@@ -13,6 +13,7 @@ from pathlib import Path
 from harness.children import start_session
 from harness.lock import only_one
 from harness.plan import ONE_THREAD_PER_RANK
+from kvledger.runtime.syscalls import pidfd_open
 from tests.support.processes import environment
 
 STAND_IN = Path(__file__).with_name("stand_in")
@@ -62,7 +63,7 @@ def _listens(address: Path) -> bool:
 def _start(address: Path, log: Path, imports: Sequence[str], variables: dict[str, str]) -> None:
     """The socket listens at once, so stand-ins wait there during the imports."""
     address.unlink(missing_ok=True)
-    runner = os.pidfd_open(int(os.environ.get("TEST_RUNNER_PID") or os.getpid()))
+    runner = pidfd_open(int(os.environ.get("TEST_RUNNER_PID") or os.getpid()))
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener, open(runner, "rb"):
         listener.bind(str(address))
         listener.listen()

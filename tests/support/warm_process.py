@@ -19,6 +19,9 @@ import sys
 import tempfile
 from typing import Any
 
+PIDFD_OPEN = 434
+"""conda-forge's Python lacks this system call. kvledger has it, but a fork may have to import another release of kvledger."""
+
 MOST_BYTES, MOST_DESCRIPTORS = 1 << 20, 250
 
 
@@ -65,7 +68,7 @@ def accept_in_fork(listener: socket.socket, runner: int) -> socket.socket:
 
 def watch(fork: int, stand_in: socket.socket, runner: int) -> None:
     """Passes signals on until the fork, its stand-in or the tests end. Then kills what is left, and tells the exit code."""
-    ends = [stand_in, os.pidfd_open(fork), runner]
+    ends = [stand_in, ctypes.CDLL(None).syscall(PIDFD_OPEN, fork, 0), runner]
     while select.select(ends, [], [])[0] == [stand_in] and (number := stand_in.recv(1)):
         os.kill(fork, number[0])
     for kill in (os.kill, os.killpg):

@@ -1,5 +1,6 @@
 """Child processes: none outlives its parent, and one that fails says why."""
 
+import ctypes
 import os
 import select
 import signal
@@ -12,7 +13,11 @@ from pathlib import Path
 import pytest
 
 from harness.children import ChildError, Event, run_child, running_child
+from kvledger.runtime.syscalls import pidfd_open
 from tests.support.limits import HANG_S
+
+PIDFD_SEND_SIGNAL = 424
+"""The number of a system call that conda-forge's Python lacks."""
 
 ROOT = Path(__file__).resolve().parents[2]
 # As an engine with a rank: the child has a child of its own, which knows nothing of pipes.
@@ -58,7 +63,7 @@ def watched() -> Iterator[list[int]]:
     yield fds
     for fd in fds:
         if not ended([fd], 0.0):
-            signal.pidfd_send_signal(fd, signal.SIGKILL)
+            ctypes.CDLL(None).syscall(PIDFD_SEND_SIGNAL, fd, int(signal.SIGKILL), None, 0)
         os.close(fd)
 
 
@@ -72,7 +77,7 @@ def test_children_end_with_a_parent_that_is_killed(tmp_path: Path, watched: list
     command = [sys.executable, "-c", PARENT, str(tmp_path / "log"), state]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
-        watched += [os.pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
+        watched += [pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
         assert len(watched) == 2
         assert not any(ended([fd], 0.0) for fd in watched)
         parent.kill()
@@ -82,7 +87,7 @@ def test_children_end_with_a_parent_that_is_killed(tmp_path: Path, watched: list
 def test_a_store_ends_with_a_parent_that_is_killed(tmp_path: Path, watched: list[int]) -> None:
     with subprocess.Popen([sys.executable, "-c", STORE, str(tmp_path)], cwd=ROOT, stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        watched += [os.pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
+        watched += [pidfd_open(int(pid)) for pid in parent.stdout.readline().split()]
         assert [ended([fd], 0.0) for fd in watched] == [False, False]
         parent.kill()
         assert ended(watched)
@@ -90,7 +95,7 @@ def test_a_store_ends_with_a_parent_that_is_killed(tmp_path: Path, watched: list
 
 def test_children_end_when_the_parent_stops_listening(tmp_path: Path, watched: list[int]) -> None:
     def interrupt(event: Event) -> None:
-        watched.extend(os.pidfd_open(pid) for pid in event["pids"])
+        watched.extend(pidfd_open(pid) for pid in event["pids"])
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):

@@ -11,6 +11,7 @@ import sys
 import psutil
 import pytest
 
+from kvledger.runtime.syscalls import pidfd_open
 from tests.support import warm
 from tests.support.processes import python
 
@@ -81,7 +82,7 @@ def test_no_process_of_a_fork_outlives_its_stand_in_or_the_tests(variables, runn
         *pids, watcher = map(int, engine.stdout.readline().split())
         if end == "end of the tests":
             pids.append(psutil.Process(watcher).ppid())  # the warm process
-        family = [stack.enter_context(open(os.pidfd_open(pid), "rb")) for pid in (*pids, watcher)]
+        family = [stack.enter_context(open(pidfd_open(pid), "rb")) for pid in (*pids, watcher)]
 
         {"terminate": engine.terminate, "kill": engine.kill, "end of the tests": runner.kill}[end]()
 
