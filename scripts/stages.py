@@ -27,7 +27,6 @@ NEED_THE_OLDEST = (
     "tests/integration/test_store_upgrade.py",
     "tests/tools/test_gpu_check.py",
 )
-FLEETS = "tests/simulated/differential/test_fleets.py"
 IN_VENV = "not gpu and not published and not release"
 ON_NEWEST = "vllm_interface or published or needs_newest_vllm"
 
@@ -41,21 +40,16 @@ def on_vllm(release: str, *choice: str, marker: str = ON_NEWEST) -> Stage:
     return pytest(f"vLLM {release}", *choice, marker=marker, jobs=2, using=("--vllm", release))
 
 
-def fleet_on_mooncake_for_cuda(*choice: str) -> Stage:
-    """The comparison of fleets does not run on the Mooncake in .venv."""
-    using = ("--vllm", NEWEST, "--mooncake", MOONCAKE)
-    return Stage(f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, *using), (*choice, FLEETS))
-
-
 def on_other_mooncakes() -> list[Stage]:
     """Mooncake's oldest release has no probes, so its fleets behave differently."""
+    fleets = ("--deep", "tests/simulated/differential/test_fleets.py")
     oldest = f"Python 3.12 and Mooncake {OLDEST_MOONCAKE}"
     return [
         pytest(f"Mooncake {MOONCAKE}", marker="mooncake_interface", jobs=3, using=("--mooncake", MOONCAKE)),
-        fleet_on_mooncake_for_cuda("--deep"),
+        Stage(f"a fleet on Mooncake {MOONCAKE}", (*PYTEST, "--vllm", NEWEST, "--mooncake", MOONCAKE), fleets),
         Stage(oldest, OLDEST, ("--jobs=3", "-m", "quick or mooncake_interface")),
         Stage(f"the tests that need {oldest}", OLDEST, ("--deep", *NEED_THE_OLDEST)),
-        Stage(f"a fleet on {oldest}", (*OLDEST, "--vllm", NEWEST), ("--deep", FLEETS)),
+        Stage(f"a fleet on {oldest}", (*OLDEST, "--vllm", NEWEST), fleets),
     ]
 
 
@@ -93,7 +87,6 @@ def each_change() -> Lanes:
         [
             LINT,
             on_vllm(NEWEST, "--ci"),
-            fleet_on_mooncake_for_cuda("--ci"),
             Stage("the core models (TLC)", (*MODELS, "--ci")),
             Stage("the connector from CUDA to Mooncake", ("scripts/cuda.sh",), ("tests/real/gpu/test_connector.py",)),
         ],
@@ -131,6 +124,7 @@ def nightly() -> Lanes:
             on_vllm(NEWEST, "--deep"),
             Stage("the generated test, 30 minutes", generate),
             Stage("the differential test, 20 minutes", compare(20, "--no-fleets")),
+            Stage("fleets, 20 minutes", compare(20, "--fleets")),
             Stage("mutation tests", ("scripts/mutation.sh",)),
         ],
     ]

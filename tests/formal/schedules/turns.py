@@ -105,9 +105,9 @@ class Turns:
     def _trace(self, frame, event, _):
         if event == "line":
             self.point(0.1 if frame.f_lineno % SLOW_LINES == self._slow_line else self._stall_odds / 5)
-        elif (event == "call" and frame.f_code.co_filename not in self._traced) or (
-            event == "call" and frame.f_code.co_name == "__annotate__"
-        ):
+        code = frame.f_code
+        # Annotations are evaluated only once in a process, so their lines would depend on earlier runs.
+        if event == "call" and (code.co_filename not in self._traced or code.co_name == "__annotate__"):
             return None
         return self._trace
 

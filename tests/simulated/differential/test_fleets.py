@@ -7,7 +7,6 @@ import pytest
 from bench.fleets.fleet import FleetSetup, running_fleet
 from bench.fleets.traffic import Ask, Text
 from bench.harness import KVLEDGER
-from kvledger.mooncake.host.installed import installed_version
 from tests.simulated.differential import fleets
 from tests.support.programs import missing
 from tests.support.releases import since
@@ -26,7 +25,6 @@ def _gcc():
         missing("the master's simulated clock needs gcc")
 
 
-@pytest.mark.skipif(installed_version() == "0.3.15", reason="the simulated store does not see its evictions end")
 def test_a_fleet_hits_as_much_as_with_the_in_tree_connector():
     rates = list(fleets.compare(*fleets.draw(SEED)))
     assert [str(one) for one in rates if one.is_loss] == [], f"./dev compare --seed {SEED} --count 1 --fleets"
