@@ -31,6 +31,8 @@ MOST_RUN_BYTES = HEADER_BYTES + RUN_VALUES * 15 // 8 + RAW * OUTLIER_BYTES + 8
 
 _LANES = 32
 _BYTES, _WORDS, _PLANE = vector(_LANES, U8), vector(_LANES, U16), vector(4, U64)
+_WIDE = vector(8, U64)
+"""Each instruction of `_moves` waits for the one before, so two vectors go side by side. A plane has room for a last spare one."""
 _PLANE_BYTES = RUN_VALUES // 8
 _VECTORS = range(GROUP_VALUES // _LANES)
 _LEAST, _MOST = min(DISTANCES), max(DISTANCES)
@@ -50,7 +52,7 @@ class Instructions(NamedTuple):
 class _Steps:
     """To *extract* bits is to close the gaps between those that a mask selects, and to *deposit* them is the opposite.
 
-    Both work within words of 64 bits. BMI2 does that to a word on its way, and any other processor to whole planes, four words at
+    Both work within words of 64 bits. BMI2 does that to a word on its way, and any other processor to whole planes, eight words at
     a time. So a caller uses both forms, one of which does nothing.
     """
 
@@ -83,10 +85,10 @@ class _Steps:
     ) -> None:
         if self._has.bmi2:
             return
-        with self._code.each(size, _LANES) as at:
-            moves = _moves(places := self._code.load(mask + at, _PLANE))
+        with self._code.each(size, 8 * _WIDE.count) as at:
+            moves = _moves(places := self._code.load(mask + at, _WIDE))
             for plane in planes:
-                self._code.store(plane + at, change(self._code.load(plane + at, _PLANE), places, moves))
+                self._code.store(plane + at, change(self._code.load(plane + at, _WIDE), places, moves))
 
 
 def _deposited(bits: Value, mask: Value, moves: Moves) -> Value:
