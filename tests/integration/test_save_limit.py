@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from unittest import mock
@@ -70,6 +71,7 @@ def skipped_blocks(engine, prompt):
 def test_a_prompt_that_is_larger_than_the_store_hits_about_as_much_as_fits(start, older_tokens):
     engine = start()
     serve(engine, prompt_of(2, older_tokens))
+    time.sleep(1.1)  # Mooncake 0.3.15 may evict objects of about the same age in any order
     hits = [serve(engine, DOCUMENT) for _ in range(3)]
     assert min(hits[1:]) >= 0.83 * STORE_TOKENS
 

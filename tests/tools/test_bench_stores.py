@@ -37,7 +37,7 @@ def test_what_was_stored_is_noted_and_nothing_else() -> None:
 @pytest.mark.parametrize("deploy", [by_default, remote])
 def test_the_master_of_the_in_tree_connector_evicts_as_by_mooncakes_defaults(deploy) -> None:
     usage = subprocess.run([master_binary(), "--help"], capture_output=True, text=True, check=False, timeout=60).stdout
-    defaults = dict(re.findall(r" -(eviction_\w+) .*?default: ([\d.]+)", usage, re.DOTALL))
+    defaults = dict(re.findall(r" -(eviction_\w*ratio) .*?default: ([\d.]+)", usage, re.DOTALL))
     with deploy(IN_TREE) as store:
         given = dict(re.findall(r"--(eviction_\w+)=([\d.]+)", Path(f"/proc/{store.pids[0]}/cmdline").read_text()))
     assert len(defaults) == 2

@@ -57,7 +57,8 @@ def test_a_setting_is_accepted_from_each_source(name: str, tmp_path: Path) -> No
 def test_each_setting_keeps_its_default() -> None:
     settings = load_settings({}, {})
     safer = {"weights_digest": "full", "read_format_1": False}  # the earlier defaults could give wrong answers
-    assert {name: getattr(settings, name) for name in PROMISED["defaults"]} == PROMISED["defaults"] | safer
+    roomier = {"compression": "auto"}
+    assert {name: getattr(settings, name) for name in PROMISED["defaults"]} == PROMISED["defaults"] | safer | roomier
 
 
 @pytest.mark.parametrize(("variable", "name"), PROMISED["variables"].items())

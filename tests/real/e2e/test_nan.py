@@ -5,6 +5,7 @@ On a CPU, the conversion to FP8 turns NaN into 448. So the cache holds no NaN, a
 
 import random
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -79,6 +80,8 @@ MARKS = {
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in CASES])
 def test_only_the_request_with_nan_leaves_no_kv(model, name, environment, tmp_path):
     flags, settings = CASES[name]
+    if FP8 in flags and "avx512f" not in Path("/proc/cpuinfo").read_text():
+        pytest.skip("vLLM's FP8 cache needs a CPU with AVX-512")
     with model.serving(tmp_path / "engine.log", environment | VARIABLES | settings, *flags) as served:
         assert hit_tokens(served, name, BEFORE, FAULTY, AFTER) == 0
         assert hit_tokens(served, name, FAULTY) == 0, "wrong KV"
