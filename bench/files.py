@@ -6,6 +6,9 @@ import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
+from kvledger.cache.packed_size import SHARE
+from kvledger.keys import PACKED
+
 SMALLEST_OBJECT = 64 << 10
 """Smaller files are records, locks or the objects of a self-test."""
 WAIT_S = 120.0
@@ -32,14 +35,15 @@ def object_files(folder: Path) -> dict[Path, int]:
 
 
 def await_new_files(folder: Path, before: dict[Path, int], new_bytes: int) -> list[Path]:
-    """Wait until new files hold so many bytes and no longer change. Returns these files."""
+    """Wait until new files hold about so many bytes of KV and no longer change. Returns these files."""
     new: dict[Path, int] = {}
 
     def complete() -> bool:
         nonlocal new
         earlier = new
         new = {path: size for path, size in object_files(folder).items() if path not in before}
-        return new == earlier and sum(new.values()) >= new_bytes
+        kv_bytes = (size / SHARE if path.name.startswith(f"kvl{PACKED}@") else size for path, size in new.items())
+        return new == earlier and sum(kv_bytes) >= new_bytes
 
     wait_until(complete, f"{new_bytes:,} bytes of new files in {folder}", pause_s=0.1)
     return sorted(new)

@@ -8,6 +8,7 @@ Needs: kvledger (`./dev setup`).
 import enum
 import functools
 import json
+import math
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -184,8 +185,11 @@ def measurements(what: str, head: Sequence[str], rows: Sequence[Row], labels: in
 
 
 def hit_rates(curve: dict[str, Any]) -> list[list[float]]:
-    """For each size of a replay, the percentage of prompt tokens that each of `REPLAY_COLUMNS` has not computed."""
-    columns = [curve["series"][column] for column in REPLAY_COLUMNS]
+    """For each size of a replay, the percentage of prompt tokens that each of `REPLAY_COLUMNS` has not computed.
+
+    A column that the run has left out is NaN.
+    """
+    columns = [curve["series"].get(column, [math.nan] * len(curve["x"])) for column in REPLAY_COLUMNS]
     return [[100 - computed for computed in row] for row in zip(*columns, strict=True)]
 
 
@@ -208,7 +212,7 @@ def replays_table() -> str:
         gain = span([write_back - kvledger for _, kvledger, write_back in rates], "+.1f")
         link = f"[{title}](../../bench/results/{folder}/result.md)"
         store = f"{model_of(curve)}, {span(curve['x'], ',.0f')} GiB"
-        rows.append(Row([link, store, lead, "–" if name in WRITES_THROUGH else gain], run_of(folder)))
+        rows.append(Row([link, store, lead, "–" if name in WRITES_THROUGH or "nan" in gain else gain], run_of(folder)))
     head = ("traffic", "model, store size", "kvledger against in-tree", "write-back against the default")
     return measurements("These hit rates", head, rows, labels=2)
 
@@ -230,9 +234,8 @@ def fleets_summary() -> str:
 
 
 def lead_over_in_tree(model: str) -> str:
-    """kvledger's smallest and largest lead in points of the hit rate, over all sizes and both routings of coding agents."""
-    curves = [published("curves", model, replay) for replay in ("replay", "sessions/replay")]
-    leads = [kvledger - in_tree for curve in curves for in_tree, kvledger, _ in hit_rates(curve)]
+    """kvledger's smallest and largest lead in points of the hit rate, over all sizes, with coding agents and random routing."""
+    leads = [kvledger - in_tree for in_tree, kvledger, _ in hit_rates(published("curves", model, "replay"))]
     lowest, highest = (f"{lead:+}" if lead else "0" for lead in (round(min(leads)), round(max(leads))))
     return f"{lowest} to {highest} points"
 
