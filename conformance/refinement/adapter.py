@@ -5,7 +5,7 @@
 
 from typing import Any
 
-from conformance.refinement import world
+from conformance.refinement import words, world
 from conformance.refinement.core import (
     Adapter,
     TourPins,
@@ -145,7 +145,8 @@ class LedgerAdapter(Adapter):
         k, j = changed_job(before, after)
         started = self.rank[k].start(self.job(j).kind, self.now)
         if started is None or started.job_id != j:
-            raise Divergence(f"rank {k} starts {started}, the model job {j}")
+            mine = words.named("job", [] if started is None else [started.job_id])
+            raise Divergence(words.contrast(f"start {{}} on {words.rank(k)}", mine, f"job {j}"))
 
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
@@ -154,7 +155,7 @@ class LedgerAdapter(Adapter):
     def do_RankCopied(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         if not self.rank[k].copied(j):
-            raise Divergence(f"rank {k} does not take job {j} for copied")
+            raise Divergence(_not_done(f"count job {j} as copied", k))
 
     def do_RankFinish(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
@@ -166,12 +167,12 @@ class LedgerAdapter(Adapter):
     def do_RankQuarantine(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
         if not self.rank[k].quarantine(j, self.positions(j, after["rankJob"][k][j - 1]["bad"]), self.now):
-            raise Divergence(f"rank {k} refuses to quarantine job {j}")
+            raise Divergence(_not_done(f"quarantine job {j}", k))
 
     def do_RankAbandon(self, before: State, after: State) -> None:  # noqa: N802
         k, j, slot = abandoned(before, after)
         if not self.rank[k].abandon(j):
-            raise Divergence(f"rank {k} refuses to abandon job {j}")
+            raise Divergence(_not_done(f"abandon job {j}", k))
         self.outputs[slot][2].append(Abandoned(job_id=j, ranks=(k,)))
 
     def do_RankExpire(self, before: State, after: State) -> None:  # noqa: N802
@@ -180,9 +181,9 @@ class LedgerAdapter(Adapter):
         moves = not self.bounds.copies(self.job(j)) and moving(before, k, j)
         if not moves:
             self.rank[k].let_pass(j, self.now)
-        if self.rank[k].expire(self.now) != [j]:
-            why = "its bytes move, the bound has not passed" if moves else "why?"
-            raise Divergence(f"rank {k} does not report job {j}: {why}")
+        if (expired := self.rank[k].expire(self.now)) != [j]:
+            what = words.contrast(f"report {{}} as expired on {words.rank(k)}", words.named("job", expired), f"job {j}")
+            raise Divergence(what + (", although its bytes move and so its bound has not passed" if moves else ""))
 
     def positions(self, j: int, indices: frozenset[int]) -> tuple[int, ...]:
         """Positions in the job of the model's block indices."""
@@ -211,3 +212,8 @@ class LedgerAdapter(Adapter):
     def do_ForeignPut(self, before: State, after: State) -> None:  # noqa: N802
         k, (letter, epoch) = changed_object(before, after)
         self.objects.put(k, name_of(letter), self.epochs[epoch], after["store"][k][letter, epoch])
+
+
+def _not_done(deed: str, k: int) -> str:
+    """The sentence for a step of the model that rank `k` refuses."""
+    return words.contrast(f"{deed} on {words.rank(k)}", None, "")

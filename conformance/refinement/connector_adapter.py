@@ -16,12 +16,13 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput
 
 from conformance.model.story import items
-from conformance.refinement import core, gated
+from conformance.refinement import core, gated, words
 from conformance.refinement.core import changed, changed_job, name_of
 from conformance.refinement.gated import JUNK, Call, Content, Deployment, Gate, Rank, kv_bytes
 from conformance.refinement.world import NO_STORE, Bounds, Divergence, State, StepOutput
 from conformance.tla.value import rows
 from kvledger.assembly import Parts
+from kvledger.cli.units import count
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.keys import parse_key
 from kvledger.metadata import LedgerMetadata
@@ -179,7 +180,7 @@ class ConnectorAdapter(core.Adapter):
             settle()
         for rank in self.rank:
             if rank.new_calls(Kind.STORE):
-                raise Divergence(f"rank {rank.index} begins a put before the compute fence has passed")
+                raise Divergence(f"{words.rank(rank.index)} begins a put before the compute fence has passed")
             self._compare_blocks(rank, after)
 
     # -- bytes -------------------------------------------------------------
@@ -189,23 +190,25 @@ class ConnectorAdapter(core.Adapter):
         loads = [j for j, _ in _open_jobs(state, rank.index) if self.bounds.staged and _kind(state, j) == "load"]
         in_slots = {b for j in loads for _, b, _ in items(state["job"][j - 1])}
         for block, content in enumerate(state["memory"][rank.index], 1):
-            found = self._contents.get(rank.read(block), JUNK)
             if (kept := self._given_up.get((rank.index, block))) is not None:
                 if rank.read(block) != kept:
-                    raise Divergence(f"rank {rank.index} writes into block {block} after its load was given up")
+                    raise Divergence(f"{words.rank(rank.index)} writes into block {block} after its load was given up")
             elif content != JUNK and block not in in_slots and rank.read(block) != kv_bytes(content, rank.index):
-                raise Divergence(f"block {block} of rank {rank.index} holds {found}, model {content}")
+                claim = f"have {{}} in block {block} of {words.rank(rank.index)}"
+                found = self._content(rank.read(block), rank.index)
+                raise Divergence(words.contrast(claim, words.content(found), words.content(content)))
+
+    def _content(self, kv: bytes, k: int) -> Content:
+        """What these bytes are for rank `k`. Those of another rank are junk."""
+        content = self._contents.get(kv, JUNK)
+        return content if kv == kv_bytes(content, k) else JUNK
 
     def _key(self, k: int, name: bytes, epoch: str) -> str | None:
         return next((key for key in self.objects if _named(key) == (k, name, epoch)), None)
 
     def stored(self, k: int, name: bytes) -> Any:
         key = self._key(k, name, self.ledger.epoch)
-        if key is None:
-            return None
-        kv = self.objects[key][: len(kv_bytes(JUNK, k))]
-        content = self._contents.get(kv, JUNK)
-        return content if kv == kv_bytes(content, k) else JUNK
+        return None if key is None else self._content(self.objects[key][: len(kv_bytes(JUNK, k))], k)
 
     # -- the scheduler process ---------------------------------------------
 
@@ -232,14 +235,16 @@ class ConnectorAdapter(core.Adapter):
         self._invalid |= output.invalid_block_ids
         ended = core.leaving(before, after, "loading", "zombie")
         if (told := output.finished_recving or set()) != ended:
-            raise Divergence(f"vLLM hears that the loads of {sorted(told)} are over, model {sorted(ended)}")
+            mine, theirs = words.named("request", told), words.named("request", ended)
+            raise Divergence(words.contrast("report {} to vLLM as done loading", mine, theirs))
         for name in ended:
             table, r = self.tables[name], int(name) - 1
             good = next((i for i, block in enumerate(table) if block in self._invalid), len(table))
             kept = 0 if name in output.failed_recving else good
             self._invalid -= set(table)
             if before["status"][r] == "loading" and kept != after["fullBlocks"][r]:
-                raise Divergence(f"vLLM keeps {kept} blocks of request {name}, model {after['fullBlocks'][r]}")
+                mine, theirs = count(kept, "block"), count(after["fullBlocks"][r], "block")
+                raise Divergence(words.contrast(f"let vLLM keep {{}} of request {name}", mine, theirs))
 
     # -- ranks -------------------------------------------------------------
 
@@ -275,10 +280,12 @@ class ConnectorAdapter(core.Adapter):
         reports = sorted((r.job_id, self.bad_indices(r)) for r in news.reports()) if news else []
         ready = [(j, tuple(sorted(life["bad"]))) for j, life in lives.items() if life["state"] == "ready"]
         if reports != ready:
-            raise Divergence(f"rank {k} reports these jobs and bad indices: {reports}, model {ready}")
+            mine, theirs = words.reports(reports), words.reports(ready)
+            raise Divergence(words.contrast(f"hand in {{}} on {words.rank(k)}", mine, theirs))
         told = sorted(word.job_id for word in news.copied()) if news else []
         if told != (copied := [j for j, life in lives.items() if life["state"] == "copied"]):
-            raise Divergence(f"rank {k} says that it has copied the jobs {told}, model {copied}")
+            mine, theirs = words.named("job", told), words.named("job", copied)
+            raise Divergence(words.contrast(f"announce {{}} as copied on {words.rank(k)}", mine, theirs))
 
     def do_RankStart(self, before: State, after: State) -> None:  # noqa: N802
         k, j = changed_job(before, after)
@@ -297,8 +304,10 @@ class ConnectorAdapter(core.Adapter):
         pieces = len(job.hashes) if self.bounds.staged and job.kind is Kind.LOAD else 1
         places = {name: position for position, name in enumerate(job.hashes)}
         call = self._calls[k, j] = self.rank[k].take_call(job.kind, lambda key: places.get(_named(key)[1], 0), pieces)
-        if [*map(_named, call.keys)] != [(k, name, job.epoch) for name in job.hashes]:
-            raise Divergence(f"rank {k} names {call.keys} for job {j}, which has the hashes {job.hashes}")
+        used, wanted = [*map(_named, call.keys)], [(k, name, job.epoch) for name in job.hashes]
+        if used != wanted:
+            mine, theirs = (words.listed(words.key(*parts) for parts in keys) for keys in (used, wanted))
+            raise Divergence(words.contrast(f"use {{}} for job {j} on {words.rank(k)}", mine, theirs))
         return call
 
     def do_RankDrop(self, before: State, after: State) -> None:  # noqa: N802

@@ -14,9 +14,11 @@ import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.v1.outputs import KVConnectorOutput
 
+from conformance.refinement import words
 from conformance.refinement.world import BLOCK_SIZE, STALL_S, Bounds, Divergence
 from harness.memory_store import MemoryStore, read_memory, write_memory
 from kvledger.assembly import Parts
+from kvledger.cli.units import count
 from kvledger.connector import MooncakeLedgerConnector
 from kvledger.mooncake.client import NOWHERE, Location
 from kvledger.mooncake.codes import Code
@@ -255,7 +257,8 @@ class Rank:
         """
         calls = sorted(self.new_calls(kind), key=lambda call: order(call.keys[0]))
         if len(calls) != pieces:
-            raise Divergence(f"rank {self.index} is in {len(calls)} new calls for a {kind.value}, model {pieces}")
+            claim = f"begin {{}} for a {kind.value} on {words.rank(self.index)}"
+            raise Divergence(words.contrast(claim, count(len(calls), "call"), count(pieces, "call")))
         self._taken.update(calls)
         keys, segments = [key for call in calls for key in call.keys], [one for call in calls for one in call.segments]
         return Call(kind, keys, segments, pieces=calls)

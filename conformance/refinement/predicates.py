@@ -6,6 +6,8 @@ scheduler side's ledger and on vLLM's block pool, so a bug that costs only hits,
 
 from collections import Counter
 
+from conformance.refinement import words
+from kvledger.cli.units import count
 from kvledger.protocol import Kind, LedgerView, Load
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.properties import Violation
@@ -35,7 +37,8 @@ def _references(engine: Engine, view: LedgerView) -> list[str]:
         block for one in admissions.values() if one.request_id in view.trk for block in one.window_blocks.values()
     )
     wrong = [
-        f"block {b.block_id}: {b.ref_cnt} references, {owners[b.block_id]} owners, {view.pins.get(b.block_id, 0)} pins"
+        f"block {b.block_id} has {count(b.ref_cnt, 'reference')}, "
+        f"but {count(owners[b.block_id], 'owner')} and {count(view.pins.get(b.block_id, 0), 'pin')}"
         for b in engine.pool.blocks
         if not b.is_null and b.ref_cnt != owners[b.block_id] + view.pins.get(b.block_id, 0)
     ]
@@ -45,7 +48,8 @@ def _references(engine: Engine, view: LedgerView) -> list[str]:
 def _jobs(view: LedgerView, ranks: frozenset[int]) -> list[str]:
     """JobsOpen: an open job is awaited from at least one rank, and from known ranks only."""
     return [
-        f"JobsOpen: job {job_id} has reports of ranks {sorted(entry.rep)}"
+        f"JobsOpen: job {job_id} is open and has a report from "
+        + ("every rank" if entry.rep == ranks else "a rank that does not exist")
         for job_id, entry in view.led.items()
         if not entry.rep < ranks
     ]
@@ -58,18 +62,21 @@ def _trackers(engine: Engine, view: LedgerView) -> list[str]:
     running = {r.request_id for r in engine.scheduler.running}
     missing, strange = running - set(view.trk), set(view.trk) - set(engine.scheduler.requests)
     if missing and not engine.reset_seen:
-        out.append(f"TrackerCurrent: {sorted(missing)} run without a tracker")
+        out.append(f"TrackerCurrent: vLLM runs {words.named('request', missing)} without a tracker")
     if strange:
-        out.append(f"TrackerCurrent: {sorted(strange)} have a tracker and do not exist")
+        out.append(f"TrackerCurrent: the connector tracks {words.named('request', strange)}, unknown to vLLM")
     for request_id, tracker in view.trk.items():
         if any(i >= tracker.front for i in tracker.retry):
-            out.append(f"RetryIssued: {request_id} is to retry {sorted(tracker.retry)}, frontier {tracker.front}")
+            out.append(
+                f"RetryIssued: request {request_id} is to retry {words.indices(tracker.retry)}, "
+                f"but has only {count(tracker.front, 'block')} behind its frontier"
+            )
         if tracker.load is Load.PENDING and tracker.job not in view.led:
-            out.append(f"LoadHasJob: {request_id} waits for job {tracker.job}, which is not open")
+            out.append(f"LoadHasJob: request {request_id} waits for job {tracker.job}, which is not open")
     for request_id, watch in engine.loads.items():
         tracker_of = view.trk.get(request_id)
         if watch.waiting and tracker_of is not None and tracker_of.job is None and not watch.request.is_finished():
-            out.append(f"LoadHasJob: core waits for a load of {request_id} that was never issued")
+            out.append(f"LoadHasJob: core waits for a load of request {request_id} that was never issued")
     return out
 
 

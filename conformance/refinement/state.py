@@ -6,12 +6,12 @@ the pool, frontier and retry: what is still to be stored. kvledger does not look
 the model does, and notes what it passes over. The marks are compared block by block (`_fitting_marks`).
 """
 
-import dataclasses
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from conformance.model import story
+from conformance.refinement import words
 from conformance.refinement.adapter import LedgerAdapter
 from conformance.refinement.core import Adapter
 from conformance.refinement.world import State
@@ -31,7 +31,7 @@ LOADS = {"loaded": "none"}
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What is compared. The name of a field is what a divergence says."""
+    """What is compared. Each field has its words in `words.FIELDS`."""
 
     references: tuple[int, ...]
     next_job: int
@@ -203,15 +203,14 @@ def differences(adapter: Adapter, state: State, key_epoch: KeyEpoch = epoch_of_k
     code = code_view(adapter, side.ledger, model)
     if code == model:
         return _wrong_marks(adapter, side.mark, state) if marks else []
-    pairs = [(f.name, getattr(code, f.name), getattr(model, f.name)) for f in dataclasses.fields(View)]
-    return [_tell(name, mine, theirs) for name, mine, theirs in pairs if mine != theirs]
+    return words.of_views(code, model)
 
 
 def _wrong_marks(adapter: Adapter, marks: Mapping[int, str], state: State) -> list[str]:
     return [
-        f"mark of block {block}: {found}, model {mark['state']}"
+        words.of_mark(block, found, mark["state"], fitting)
         for block, mark in enumerate(state["mark"], 1)
-        if (found := marks.get(block, "none")) not in _fitting_marks(adapter, block, mark["state"])
+        if (found := marks.get(block, "none")) not in (fitting := _fitting_marks(adapter, block, mark["state"]))
     ]
 
 
@@ -226,24 +225,6 @@ def _fitting_marks(adapter: Adapter, block: int, in_model: str) -> tuple[str, ..
     return (in_model,)
 
 
-def _tell(name: str, code: Any, model: Any) -> str:
-    if name == "references":
-        wrong = [
-            f"block {b} has {mine} references, {'held by kvledger' if mine > theirs else 'not held by kvledger'}, model {theirs}"
-            for b, (mine, theirs) in enumerate(zip(code, model, strict=True), 1)
-            if mine != theirs
-        ]
-        return ", ".join(wrong)
-    if isinstance(code, dict):
-        keys = [k for k in {**code, **model} if code.get(k) != model.get(k)]
-        code, model = {k: code[k] for k in keys if k in code}, {k: model[k] for k in keys if k in model}
-    return f"{name.replace('_', ' ')}: {_plain(code)}, model {_plain(model)}"
-
-
-def _plain(value: Any) -> str:
-    return str(value).replace("frozenset()", "{}").replace("frozenset({", "{").replace("})", "}")
-
-
 def answers(adapter: Adapter, state: State) -> list[str]:
     """Where the answers that kvledger gives to core differ from the model's `HasPending…`."""
     live = [e for e in state["ledger"] if e["state"] == "live"]
@@ -252,8 +233,8 @@ def answers(adapter: Adapter, state: State) -> list[str]:
     frees = not state["stalled"] and any(state["refCount"][b - 1] == count for b, count in pins.items())
     wrong = []
     if adapter.side.has_pending_block_frees() != frees:
-        wrong.append(f"has_pending_block_frees: {not frees}, model {frees}")
+        wrong.append(words.of_answer("has_pending_block_frees", model=frees))
     has_work = bool(live) or (adapter.bounds.slides and adapter.upkeep.has_uses)
     if adapter.side.has_open_jobs() != has_work:
-        wrong.append(f"has_pending_push_work: {not has_work}, model {has_work}")
+        wrong.append(words.of_answer("has_pending_push_work", model=has_work))
     return wrong

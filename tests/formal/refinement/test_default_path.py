@@ -1,6 +1,7 @@
 """The Hypothesis machine on what a GPU runs by default: staged transfers, two steps in flight, and vLLM's faults."""
 
 import functools
+import re
 
 import pytest
 
@@ -31,8 +32,8 @@ def test_the_connector_follows_the_model(name, actions):
 @pytest.mark.parametrize(
     ("twin", "name", "finding"),
     [
-        ("start-without-verdict", "promises", "held by ranks: [{}], model [{1}]"),
-        ("mark-survives-allocation", "stagedload", ", model none"),
+        ("start-without-verdict", "promises", "does not hold job 1 on rank 1 until its verdict, but the model does"),
+        ("mark-survives-allocation", "stagedload", "but the model has it unmarked"),
         ("base-not-checked", "promises", "block 2 keeps its hash, although its promise is broken"),
     ],
 )
@@ -43,4 +44,5 @@ def test_the_machine_rejects_a_broken_rule_of_the_proof(twin, name, finding):
 
 def test_the_machine_rejects_a_load_that_is_not_early():
     with Edit("worker.fence:LoadFences.of", "self._previous", "self._own").applied():
-        assert "holds ('junk', 0), model ('a', 0)" in machine.run(sliced("early"))["failure"]
+        failure = machine.run(sliced("early"))["failure"]
+    assert re.search(r"has WRONG BYTES in block \d of rank [12], but the model has the bytes of a$", failure)

@@ -115,31 +115,49 @@ def test_admission_leads_to_the_model_s_state(adapter):
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"refCount": (1, 0)}, "block 1 has 2 references, held by kvledger, model 1"),
-        ({"refCount": (2, 1)}, "block 2 has 0 references, not held by kvledger, model 1"),
-        ({"nextJob": 3}, "next job: 2, model 3"),
-        ({"knownStored": frozenset("a")}, "known stored: {}, model {'a'}"),
-        ({"mute": True}, "mute: False, model True"),
-        ({"hitFailed": (True,)}, "requests whose hit failed"),
-        ({"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 0},)}, "trackers"),
-        ({"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1, "attempts": (1,)},)}, "trackers"),
-        ({"tracker": ({**NO_TRACKER, "generation": 2, "frontier": 1},)}, "jobs"),
-        ({"ledger": ({**NO_LED, "state": "live"},)}, "pins"),
+        ({"refCount": (1, 0)}, "the connector counts 2 references to block 1, but the model counts 1 reference"),
+        ({"refCount": (2, 1)}, "counts 0 references to block 2, but the model counts 1 reference"),
+        ({"nextJob": 3}, "has emitted 1 job, but the model has emitted 2 jobs"),
+        ({"knownStored": frozenset("a")}, "does not count hash a as stored, but the model does"),
+        ({"mute": True}, "as free to store, but the model counts the engine as mute"),
+        ({"hitFailed": (True,)}, "does not count the hit of request 1 as failed"),
+        (
+            {"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 0},)},
+            "has 1 block of request 1 behind the frontier",
+        ),
+        (
+            {"tracker": ({**NO_TRACKER, "generation": 1, "frontier": 1, "attempts": (1,)},)},
+            "the model counts 1 failed store of index 1",
+        ),
+        (
+            {"tracker": ({**NO_TRACKER, "generation": 2, "frontier": 1},)},
+            "the model ascribes job 1 to an old generation",
+        ),
+        ({"ledger": ({**NO_LED, "state": "live"},)}, "pins block 1 for job 1, but the model pins no block"),
         (
             {"ledger": ({**NO_LED, "state": "live", "held": frozenset({1}), "reported": frozenset({1})},)},
-            "open jobs and who reported",
+            "counts no rank as having reported job 1, but the model counts rank 1",
         ),
         (
             {"ledger": ({**NO_LED, "state": "live", "held": frozenset({1}), "copiedOrAbandoned": frozenset({1})},)},
-            "who copied",
+            "counts no rank as having copied job 1, but the model counts rank 1",
         ),
-        ({"rankJob": (({**NO_RK, "state": "queued"},),)}, "jobs of ranks"),
-        ({"rankJob": (({**NO_RK, "state": "held"},),)}, "held by ranks"),
-        ({"rankJob": (({**NO_RK, "state": "refused"},),)}, "jobs of ranks"),
-        ({"mark": (NO_MARK, NO_MARK)}, "mark of block 1: promised, model none"),
-        ({"mark": ({"state": "confirmed", "step": 0}, NO_MARK)}, "mark of block 1: promised, model confirmed"),
-        ({"rankJob": (({**NO_RK, "state": "ready"},),)}, "unread reports"),
-        ({"store": ({("a", 0): ("a", 0)},)}, "found by a lookup"),
+        ({"rankJob": (({**NO_RK, "state": "queued"},),)}, "does not have job 1 queued on rank 1"),
+        ({"rankJob": (({**NO_RK, "state": "held"},),)}, "does not hold job 1 on rank 1 until its verdict"),
+        ({"rankJob": (({**NO_RK, "state": "refused"},),)}, "does not have job 1 refused on rank 1"),
+        ({"mark": (NO_MARK, NO_MARK)}, "has block 1 marked as promised, but the model has it unmarked"),
+        (
+            {"mark": ({"state": "confirmed", "step": 0}, NO_MARK)},
+            "has block 1 marked as promised, but the model has it marked as confirmed",
+        ),
+        (
+            {"rankJob": (({**NO_RK, "state": "ready"},),)},
+            "does not have a report of job 1 (no index failed) ready on rank 1",
+        ),
+        (
+            {"store": ({("a", 0): ("a", 0)},)},
+            "finds nothing under key a in shard 1, but the model finds the bytes of a",
+        ),
     ],
 )
 def test_every_difference_is_seen_and_named(adapter, change, told):
@@ -149,13 +167,36 @@ def test_every_difference_is_seen_and_named(adapter, change, told):
 
 def test_wrong_answers_to_core_are_seen(adapter, monkeypatch):
     monkeypatch.setattr(adapter.side, "has_pending_block_frees", lambda: True)
-    assert ledger_state.answers(adapter, ADMITTED) == ["has_pending_block_frees: True, model False"]
+    assert ledger_state.answers(adapter, ADMITTED) == [
+        "the connector answers yes to has_pending_block_frees, but the model answers no"
+    ]
 
 
 def test_action_that_kvledger_refuses_is_a_divergence(adapter):
     adapter.rank[0].accept(adapter.job(1))
     with pytest.raises(Divergence, match="RankAccept is refused: job told twice"):
         hold_and_confirm(adapter)
+
+
+@pytest.mark.parametrize(
+    ("action", "method", "answer", "told"),
+    [
+        ("RankStart", "start", None, "starts no job on rank 1, but the model starts job 1"),
+        ("RankCopied", "copied", False, "does not count job 1 as copied on rank 1, but the model does"),
+        ("RankQuarantine", "quarantine", False, "does not quarantine job 1 on rank 1, but the model does"),
+        ("RankExpire", "expire", [], "reports no job as expired on rank 1, but the model reports job 1"),
+    ],
+)
+def test_step_that_a_rank_does_not_take_is_named(adapter, monkeypatch, action, method, answer, told):
+    monkeypatch.setattr(adapter.rank[0], method, lambda *_: answer)
+    with pytest.raises(Divergence, match=f"^the connector {told}$"):
+        adapter.do(action, ADMITTED, {**ADMITTED, "rankJob": (({**NO_RK, "state": "running"},),)})
+
+
+def test_forbidden_step_that_goes_through_is_named(adapter, monkeypatch):
+    monkeypatch.setattr(adapter.rank[0], "quarantine", lambda *_: True)
+    with pytest.raises(Divergence, match=r"allows a quarantine of job 1 on rank 1, .* but the model forbids it"):
+        refusals.sweep(adapter, ADMITTED)
 
 
 def test_unknown_action_is_a_divergence(adapter):

@@ -51,24 +51,26 @@ WRONG_VERSIONS = {
         lambda: mock.patch.object(MooncakeLedgerConnector, "get_block_ids_with_load_errors", no_bad_blocks),
         "abandon",
         ["Arrive", "ForeignPut", "AdmitLoad", "RankAccept", "RankForward", "RankDrop", "TakeReports", "UpdateFromOutput"],
-        "vLLM keeps 1 blocks of request 1, model 0",
+        "the connector lets vLLM keep 1 block of request 1, but the model lets vLLM keep 0 blocks",
     ),
     "metadata.py loses the second rank's reports": (
         lambda: mock.patch.object(LedgerWorkerMetadata, "aggregate", lambda first, _second: first),
         "order",
         [*STORE, *STORE[2:5], *2 * ["RankAccept", "RankDrop", "TakeReports"], "UpdateFromOutput"],
-        "block 1 has 2 references, held by kvledger, model 1",
+        "the connector counts 2 references to block 1, but the model counts 1 reference",
     ),
     "worker/ stores the bytes of another block": (
         lambda: mock.patch.object(CacheLayout, "segments", lambda self, ids: SEGMENTS(self, [b + 1 for b in ids])),
         "retry",
         [*STORE, "RankAccept", "RankStart", "DmaMove"],
-        "found by a lookup: {(0, 'a'): ('junk', 0)}, model {(0, 'a'): ('a', 0)}",
+        "the connector finds WRONG BYTES under key a in shard 1, but the model finds the bytes of a",
     ),
     "worker/ stores before the forward": (
-        PATCHES["store-when-told"], "retry", STORE[:3], "rank 0 begins a put before the compute fence has passed",
+        PATCHES["store-when-told"], "retry", STORE[:3], "rank 1 begins a put before the compute fence has passed",
     ),
-    "protocol/ takes no pins": (PATCHES["no-pins"], "retry", STORE[:2], "not held by kvledger, model 2"),
+    "protocol/ takes no pins": (
+        PATCHES["no-pins"], "retry", STORE[:2], "counts 1 reference to block 1, but the model counts 2 references",
+    ),
 }  # fmt: skip
 
 

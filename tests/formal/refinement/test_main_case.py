@@ -47,7 +47,7 @@ def test_without_pins_the_connector_stores_the_wrong_bytes_that_tlc_predicts():
         with contextlib.closing(ConnectorAdapter(start, Bounds.read(check.cfg_text()))) as connector:
             return machine.Trace(connector, start, machine.any_difference).follow(steps), connector.stored(0, b"c")
 
-    assert follow() == ("block 1 has 2 references, held by kvledger, model 1", None)
+    assert follow() == ("the connector counts 2 references to block 1, but the model counts 1 reference", None)
     with PATCHES["no-pins"]():
         assert follow() == ("", ("b", 0))
 
