@@ -12,6 +12,18 @@ permissions:
   contents: read
 
 jobs:
+  spec:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Check the core models with the official TLC
+        env:
+          GH_TOKEN: ${{ github.token }} # runners share their addresses, and with them the API's limit for anonymous requests
+        run: docker build --progress plain --target spec --build-arg MODELS=--ci --secret id=github_token,env=GH_TOKEN .
+
   check:
     runs-on: ubuntu-24.04
     container:
@@ -33,7 +45,7 @@ jobs:
         run: |
           dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -q && apt-get install -y -q --no-install-recommends gh iproute2
+          apt-get update -q && apt-get install -y -q --no-install-recommends iproute2
       - name: The checks of each change
         if: env.NIGHTLY != 'true'
         timeout-minutes: 90
@@ -43,9 +55,7 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          read -r tag digest < <(gh api repos/tlaplus/tlaplus/releases --jq \
-            '.[0] | "\(.tag_name) \(.assets[] | select(.name == "tla2tools.jar") | .digest)"')
-          scripts/fetch-tlatools.sh "${tag#v}" "${digest#sha256:}" "$RUNNER_TEMP/tla2tools.jar"
+          python -m scripts.fetch_tlc "$RUNNER_TEMP/tla2tools.jar" --token-file <(echo "$GH_TOKEN")
           echo "TLA2TOOLS_JAR=$RUNNER_TEMP/tla2tools.jar" >>"$GITHUB_ENV"
       - name: The nightly checks
         if: env.NIGHTLY == 'true'

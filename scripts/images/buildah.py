@@ -69,7 +69,8 @@ class Buildah:
         if target == "serve" and VLLM not in known:
             self._build(BASES, "vllm", VLLM, ROOT)
         image = f"localhost/kvledger-{target}"
-        arguments = f"PYTHON_IMAGE={PYTHON}", f"VLLM_IMAGE={VLLM}", "MODELS=MC no-pins"
+        arguments = [f"PYTHON_IMAGE={PYTHON}", f"VLLM_IMAGE={VLLM}", "MODELS=MC no-pins"]
+        arguments.append("TLA2TOOLS_VERSION=pypi")  # the caller's mirrors need not reach GitHub
         self._build(ROOT / "Dockerfile", target, image, ROOT, *arguments)
         return image
 
