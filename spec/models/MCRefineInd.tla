@@ -45,8 +45,8 @@ Mapped == [
   held |-> {j \in JobIds : job[j].kind = "store" /\ ReadBySome(j) /\ ledger[j].verdict # "confirmed"},
   reserved |-> Reserved,
   full |-> IF mute THEN {}          \* nobody vouches for what core has in its prefix cache
-           ELSE UNION {{<<blockTable[r][i], Right(HeldAs(blockTable[r][i], prompt[r][i]))>> :
-                         i \in {i \in 1..fullBlocks[r] : blockTable[r][i] # 0}} : r \in Reqs}
+           ELSE (UNION {{<<blockTable[r][i], Right(HeldAs(blockTable[r][i], prompt[r][i]))>> :
+                          i \in {i \in 1..fullBlocks[r] : blockTable[r][i] # 0}} : r \in Reqs})
                 \cup {<<b, Right(cachedHash[b])>> : b \in {b \in Blocks : cachedHash[b] # NoHash}},
   reads |-> Items("store"), fills |-> Items("load"),
   bad |-> [j \in JobIds |-> IF job[j].kind = "load" THEN {x.block : x \in {x \in job[j].items : x.index \in BadAt(j)}} ELSE {}],

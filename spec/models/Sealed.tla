@@ -180,7 +180,7 @@ End ==
 
 Next ==
   \/ \E key \in Keys : Save(key)
-  \/ \E secret \in {"new", "old"}, wanted \in SUBSET Pieces \ {{}}, count \in Pieces : Begin(secret, wanted, count)
+  \/ \E secret \in {"new", "old"}, wanted \in (SUBSET Pieces) \ {{}}, count \in Pieces : Begin(secret, wanted, count)
   \/ \E index \in Pieces : Decrypt(index)
   \/ Restart \/ Convert \/ WriteFile \/ ReadFile \/ Accept \/ Fill \/ Copy \/ End
 Spec == Init /\ [][Next]_vars
