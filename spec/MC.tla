@@ -1,8 +1,8 @@
 --------------------------------- MODULE MC ---------------------------------
 (***************************************************************************)
-(* The two bugs of vLLM that kvledger was made to prevent.  Each is one    *)
-(* wrong definition, which a configuration puts in the place of the right  *)
-(* one.  TLC then prints the shortest way to the harm:                     *)
+(* The two bugs of BeforeFix.tla, put back into the detailed model.  Each  *)
+(* is one wrong definition, which a configuration puts in the place of the *)
+(* right one.  TLC then prints the shortest way to the harm:               *)
 (*                                                                         *)
 (*   java -cp tla2tools.jar tlc2.TLC -config Bug52360.cfg MC.tla           *)
 (*   java -cp tla2tools.jar tlc2.TLC -config Bug51637.cfg MC.tla           *)
@@ -15,11 +15,15 @@ EXTENDS MooncakeStore
 (* vLLM #52360, in the place of Pins: a store job holds no reference on the blocks that it reads. *)
 PinNothing(J) == {}
 
-(* vLLM #51637, in the place of Reporters: a report names only its request id, and so counts for that id's latest job. *)
-ReportersByRequest(j) ==
-  LET jobsOfId == {i \in JobIds : job[i].request = job[j].request}
-  IN {k \in Ranks : /\ \E i \in jobsOfId : Word(k, i) \in pipeline[1].reported
-                    /\ j = Max(jobsOfId \cap Live)}
+(* vLLM #51637, in the place of Count: reports are counted by request id.  So the report of a job from before a preemption
+   also counts for the job of the resumed request.  That job is over only when exactly all of its reports are counted.   *)
+CountByRequest(j) ==
+  LET older == {i \in Live : i < j /\ job[i].request = job[j].request /\ job[i].generation # job[j].generation}
+  IN ledger[j].reportCount + Cardinality(Heard(j)) + Cardinality({x \in pipeline[1].reported : j \in Live /\ x.job \in older})
+
+(* Once every request has ended and every report has arrived, every block is free. *)
+NoLeak ==
+  (\A r \in Reqs : status[r] = "none") /\ (\A k \in Ranks, j \in Live : rankJob[k][j].state = "gone") => FreeBlocks = Blocks
 
 -----------------------------------------------------------------------------
 (* The choices of the other models. *)

@@ -1,16 +1,14 @@
 ---------------------------- MODULE MooncakeStore ----------------------------
 (***************************************************************************)
 (* MooncakeStore: a KV cache connector for vLLM, on a Mooncake store.      *)
+(* Read Pins.tla first.  It has the protocol on one page, and this module  *)
+(* refines it with all that the connector does.                            *)
 (*                                                                         *)
 (* A GPU holds the KV cache of requests in BLOCKS.  vLLM's scheduler       *)
 (* ("core") hands blocks out and counts their references.  It may take a   *)
 (* request's blocks away at any time and give them to another request.     *)
-(* kvledger copies blocks to a store and back in the background.  So a     *)
-(* copy may still read a block that has a new owner, and would then        *)
-(* publish another prompt's bytes under the old key.                       *)
-(*                                                                         *)
-(* The remedy: each copy is a JOB, and a store job holds one reference on  *)
-(* each of its blocks (a PIN) until every rank has reported the job.       *)
+(* Each copy to or from the store is a JOB.  A store job holds a reference *)
+(* on each of its blocks (a PIN) until every rank has reported the job.    *)
 (*                                                                         *)
 (* Core may also hash a block that nobody computes.  So each rank HOLDS a  *)
 (* store job until the scheduler has CONFIRMED all the job's blocks.       *)
@@ -20,9 +18,9 @@
 (*   ranks      one per GPU: KV memory, a queue of jobs, transfer threads  *)
 (*   store      one object per rank and block hash                         *)
 (*                                                                         *)
-(* Part 1 states PinnedNotFreed.  Part 2 has the six steps that matter for *)
-(* it; a first reading may stop there.  The later parts add the rest of a  *)
-(* step's output, loads, faults and resets.  The theorem is at the end.    *)
+(* Part 1 states PinnedNotFreed, and maps this module to Pins.  Part 2 has *)
+(* the life of a store job.  The later parts add the rest of a step's      *)
+(* output, loads, faults and resets.  The theorem is at the end.           *)
 (*                                                                         *)
 (* Bytes are part of the state, so TLC sees wrong bytes directly.  The     *)
 (* right bytes of a block are named by its hash and the weights' epoch.    *)
@@ -30,6 +28,7 @@
 (*                                                                         *)
 (* MooncakeStoreTypes declares the variables, MooncakeStoreLedger has what *)
 (* the scheduler decides, and MooncakeStoreProps the other properties.     *)
+(* impl/kvledger/vllm_glue/vllm-contract.md has what we rely on in vLLM.   *)
 (* To check the main case, in this folder:                                 *)
 (*                                                                         *)
 (*   java -cp tla2tools.jar tlc2.TLC -config MC.cfg MooncakeStore.tla      *)
@@ -48,7 +47,7 @@ ASSUME PartSteps \subseteq BOOLEAN /\ FALSE \in PartSteps
 ASSUME {MaxPinned, MaxAttempts, MaxJob, MaxEpoch} \subseteq Nat
 
 -----------------------------------------------------------------------------
-(* Part 1.  The property.
+(* Part 1.  The property, and the mapping to Pins.
 
    `dma` holds the transfers of single blocks that are in flight, and TouchesBlock those of them that use the block itself
    and not a copy.  `refCount[b]` counts the references of block b, and `blockTable[r]` lists the blocks of request r.
@@ -65,6 +64,22 @@ PinnedNotFreed ==
        /\ IF its.kind = "load"
           THEN \A r \in Reqs : item.block \in Range(blockTable[r]) => r = its.request
           ELSE Shared(item.block, item.hash)
+
+(* How this module implements Pins.tla.  The jobs of Pins are the store jobs.  A staged store is over for Pins when every rank
+   has its copy.  Pins sees the targets of a load as blocks of its request, and does not see their reservation.        *)
+Owing(j) ==
+  IF j \in Live /\ job[j].kind = "store" THEN Ranks \ (ledger[j].reported \cup ledger[j].copiedOrAbandoned) ELSE {}
+MayRead(k, j) == \/ rankJob[k][j].state \in {"none", "held", "refused", "queued", "running", "quarantined"}
+                 \/ \E t \in TouchesBlock : t.rank = k /\ t.job = j
+P == INSTANCE Pins WITH
+  Jobs    <- JobIds,
+  table   <- [r \in Reqs |-> Range(blockTable[r])],
+  ref     <- [b \in Blocks |-> refCount[b] - Cardinality({j \in Live : WasAbandoned(j) /\ b \in ledger[j].held})],
+  jobs    <- [r \in Reqs |-> {j \in JobIds : job[j].request = r /\ Owing(j) # {}}],
+  pins    <- [j \in JobIds |-> IF job[j].kind = "store" THEN ledger[j].held ELSE {}],
+  waiting <- [j \in JobIds |-> Owing(j)],
+  dma     <- [j \in JobIds |-> [k \in Ranks |-> IF job[j].kind = "store" /\ MayRead(k, j) THEN BlocksOf(job[j].items) ELSE {}]]
+RefinesPins == P!Init /\ [][UNCHANGED P!vars \/ P!Next]_(P!vars)     \* most steps change nothing, which TLC then sees first
 
 -----------------------------------------------------------------------------
 (* Part 2.  The life of one store job, in six steps.
@@ -183,7 +198,7 @@ PreemptForSpace(v, r) ==
    The other preemption, by a reset of the prefix cache.
    r loses its blocks at once; the connector hears of it in the next schedule, which may already have re-admitted r.
    Nothing stops a transfer that reads the blocks.  The prefix cache is emptied if no block is held then, and stays as it
-   is if pins hold one: core refuses (G12).                                                                         *)
+   is if pins hold one: core refuses (G12 of vllm-contract.md).                                                     *)
 Preempt(r) ==
   /\ makingRoomFor = 0 /\ ~calm /\ CoreIdle
   /\ ToWaiting(r)
@@ -287,7 +302,7 @@ ReleasePins(refs) ==
 (* Loads.  A load that is over makes its request run with what has arrived (its good prefix).  If nothing has arrived, the
    request waits again.  An aborted request gives its targets back now.
    Core does not wait for the report of a rank that has abandoned the load.  The request then loses all its blocks, also its
-   local prefix, and waits again: with any computed token left it would compute into the targets (L-06).
+   local prefix, and waits again: with any computed token left it would compute into the targets (L-06 of vllm-contract.md).
    SIMPLIFIED policy "recompute" only; promotion to RUNNING happens here, not in the next schedule().                 *)
 Answered(j) == Complete(j) \/ (IsAbandoned(j) /\ Ranks \subseteq ApplyCopied(j) \cup ledger[j].reported \cup Heard(j))
 LoadsOf(r) == {j \in JobIds : Answered(j) /\ job[j].kind = "load" /\ job[j].generation = currentGeneration[r]}
@@ -319,7 +334,7 @@ ConfirmBlocks ==
   LET loaded == UNION {BlocksOf(Brought(j)) : j \in EndedLoads(Reqs)} IN
   mark' = [b \in Blocks |-> IF b \in loaded THEN Confirmed ELSE [Confirm(b) EXCEPT !.step = IF @ > 0 THEN @ - 1 ELSE @]]
 LoadedPrefixes == UNION {{Item(i, blockTable[r][i], prompt[r][i]) : i \in 1..Arrived(r)} : r \in {r \in Reqs : Loaded(r)}}
-TakenOnTrust ==                        \* core hashes the targets that it frees, whatever has arrived (G33)
+TakenOnTrust ==                        \* core hashes the targets that it frees, whatever has arrived (G33 of vllm-contract.md)
   IF "keeps hash" \in CoreFaults THEN UNION {job[j].items : j \in EndedLoads({r \in Reqs : Released(r)})} ELSE {}
 UpdateHashes ==
   LET hashed == LoadedPrefixes \cup TakenOnTrust IN
@@ -402,7 +417,7 @@ AdmitCompute(r, b, part) ==
    CODE    schedule(): get_num_new_matched_tokens -> (n, async), update_state_after_alloc(.., n), build_connector_meta
            -> hits.match, ledger.begin_generation, ledger.emit_load
    Core accepts n of the blocks found in the store; r waits (WAITING_FOR_REMOTE_KVS) with free blocks f as targets.
-   They are r's alone, not hashed, and r is not preemptible, until every rank has reported (G1).                   *)
+   They are r's alone, not hashed, and r is not preemptible, until every rank has reported (G1 of vllm-contract.md). *)
 AdmitLoad(r, n) ==
   /\ CanAdmit(r) /\ Loads
   /\ LET p == prompt[r]
@@ -421,7 +436,8 @@ AdmitLoad(r, n) ==
            connector beside kvledger loads; build_connector_meta -> has_sync_kv_loads, ledger.sibling_loads
    Another connector loads n blocks of r, and r computes its next block behind them in the same step.  All of them are in the
    prefix cache at once; whether they arrived (good) is said with the step's output.
-   SIMPLIFIED a load fails as a whole; core goes on with what it did not bring, as it may after an abort (finding K2).  *)
+   SIMPLIFIED a load fails as a whole; core goes on with what it did not bring, as it may after an abort
+   (K2 of conformance/upstream/README.md).                                                                             *)
 SiblingLoads(r, n, good) ==
   /\ Siblings /\ CanAdmit(r)
   /\ LET p == prompt[r]
@@ -480,8 +496,9 @@ Arrive(r, p) ==
 
 (* ACTION  Finish(r) / Abort(r)           WHO core            CODE _free_request -> request_finished[_all_groups]
    The request ends, with its generation (EndGeneration); its blocks are free at once, whatever is still queued for
-   them.  An aborted request whose load is pending keeps its targets until every rank has reported (G3).  Core looks for
-   aborts once more between the end of a step and its output.  With MidStep it looks at any time, and the step runs on.
+   them.  An aborted request whose load is pending keeps its targets until every rank has reported (G3 of vllm-contract.md).
+   Core looks for aborts once more between the end of a step and its output.  With MidStep it looks at any time, and the
+   step runs on.
    SIMPLIFIED under DeferFree the hook is called earlier than the blocks are freed; here both happen when they are. *)
 Gone(r, s) ==
   /\ status' = [status EXCEPT ![r] = s]
@@ -508,7 +525,8 @@ Wiped(s) == s                                 \* old objects stay until the stor
    New weights: whatever was computed before is wrong from now on.  Running requests were preempted before (Preempt); with
    a load pending the answer is False (no step here).  All generations end, nothing is believed stored, and from now on
    keys carry a new epoch: a job still in flight publishes under the old one, which nobody looks up any more.
-   SIMPLIFIED core refuses while pins are held (G12); here it may go on, to show that the epoch alone is enough.           *)
+   SIMPLIFIED core refuses while pins are held (G12 of vllm-contract.md); here it may go on, to show that the epoch alone
+   is enough.                                                                                                              *)
 Reset ==
   /\ epoch < MaxEpoch /\ ~calm /\ makingRoomFor = 0 /\ InFlight = {}
   /\ \A r \in Reqs : status[r] \in {"none", "waiting"}
@@ -640,8 +658,9 @@ RankExpire(k, j) ==
 
 (* ACTION  DmaFail(k, j, i)               WHO transfer engine
    The transfer of one block ends without success.  A get may have written part of the target (short read). *)
+MayFail(k, j) == TRUE                         \* narrow models: only some transfers
 DmaFail(k, j, i) ==
-  /\ MayMove(Transfer(k, j, i)) /\ Moved(k, j, i, {i})
+  /\ MayMove(Transfer(k, j, i)) /\ MayFail(k, j) /\ Moved(k, j, i, {i})
   /\ \E x \in job[j].items :
        x.index = i /\ memory' = IF job[j].kind = "load" THEN [memory EXCEPT ![k][x.block] = Junk] ELSE memory
   /\ UNCHANGED <<schedulerProcess, accepted, polled, forwarded, store>>
@@ -792,6 +811,9 @@ HasSave(h) == HashInFlight(h) \/ h \in knownStored
 MainArrivals(r, p) ==                              \* id 1 grows to two blocks; id 2 is used for "c", and then for "d"
   IF r = 1 THEN p = <<"a", "b">> /\ nextJob = 1
   ELSE p = IF HasSave("c") THEN <<"d">> ELSE <<"c">>
+AtPromptEnd(p, n) == nextJob <= MaxJob /\ n = Len(p)   \* one job saves all blocks of a prompt
+FailsLate(k, j) ==                                 \* a transfer fails only on the last rank, after its request id has come back
+  k = Max(Ranks) /\ tracker[job[j].request].generation \notin {0, job[j].generation}
 FullSteps == {FALSE}                               \* each step fills its block
 LowestFree(B) == IF B = {} THEN {} ELSE {Min(B)}   \* blocks are alike: core takes the lowest free one
 PollLate(k, s) == forwarded[k] >= s                \* results are collected after the forward, never before the saves
@@ -803,7 +825,7 @@ WaitsForStep == \E k \in Ranks, j \in JobIds : rankJob[k][j].state \in {"held", 
 HasNews == NothingToDo /\ WaitsForStep             \* and only if it carries a verdict or a report
 
 -----------------------------------------------------------------------------
-(* TLC checks this theorem within the bounds of MC.cfg and of the other models.  It also checks that Spec refines MooncakeStoreInd,
-   where the property is proved without bounds (PROOF.md).                                                              *)
-THEOREM Spec => []PinnedNotFreed
+(* TLC checks this theorem within the bounds of MC.cfg and of the other models.  The proofs for any size are about Pins
+   and MooncakeStoreInd (PROOF.md); that Spec refines these two is checked within bounds, too.                          *)
+THEOREM Spec => []PinnedNotFreed /\ RefinesPins
 =============================================================================

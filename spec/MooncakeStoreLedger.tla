@@ -27,8 +27,9 @@ Storable(t, n, beside) == IF ~MayStore(beside) \/ t.generation = 0 \/ t.load \in
 Due(t, n) == {i \in 1..n : i > t.frontier \/ i \in t.retry}
 Want(t, T, p, n, K) == {i \in Due(t, n) : T[i] # 0 /\ p[i] \notin K /\ ~HashInFlight(p[i])}
 WithinBudget(B) == Cardinality(Pinned \cup B) <= MaxPinned
+MayEmit(p, n) == nextJob <= MaxJob               \* narrow models: the budget has no room until the prompt is whole
 Take(t, T, p, n, K) ==
-  {i \in Want(t, T, p, n, K) : nextJob <= MaxJob /\ WithinBudget({T[x] : x \in {x \in Want(t, T, p, n, K) : x <= i}})}
+  {i \in Want(t, T, p, n, K) : MayEmit(p, n) /\ WithinBudget({T[x] : x \in {x \in Want(t, T, p, n, K) : x <= i}})}
 Waits(t, T, p, n, K) == {i \in Want(t, T, p, n, K) \ Take(t, T, p, n, K) : i > t.frontier}
 NewFront(t, T, p, n, K) == IF Waits(t, T, p, n, K) # {} THEN Min(Waits(t, T, p, n, K)) - 1 ELSE Max({t.frontier, n})
 NewRetry(t, T, p, n, K) ==    \* still due: did not fit, or the same hash is in flight for another job
@@ -114,8 +115,8 @@ ApplyReport(j) ==
    Where a rank says that the store was away, nothing is known about the blocks, and no attempt is used up.                *)
 Current(j, t) == job[j].generation = t.generation
 Ended(t) == {j \in JobIds : Complete(j) /\ job[j].kind = "store" /\ Current(j, t)}
-Failed(t) == UNION {BadOf(j) : j \in Ended(t)} \ {NoStore}
-Untried(t) == UNION {BadOf(j) : j \in {j \in Ended(t) : NoStore \in BadOf(j)}} \ {NoStore}
+Failed(t) == (UNION {BadOf(j) : j \in Ended(t)}) \ {NoStore}
+Untried(t) == (UNION {BadOf(j) : j \in {j \in Ended(t) : NoStore \in BadOf(j)}}) \ {NoStore}
 Again(t) == {i \in Failed(t) : i \in Untried(t) \/ t.attempts[i] < MaxAttempts}
 AfterReports(t) == [t EXCEPT !.retry = @ \cup Again(t),
                              !.attempts = [i \in Indices |-> t.attempts[i] + Bit(i \in Again(t) \ Untried(t))]]
@@ -138,7 +139,8 @@ HasPendingPushWork == Live # {}
    a whole: whatever the layers of any group will look at must be there, and nothing else need be.                         *)
 LocalHit(p) == MaxOr({n \in 1..(Len(p) - 1) : \A i \in 1..n : Seen(p, i, n) => \E b \in Blocks : cachedHash[b] = p[i]}, 0)
 InStore(h) == \A k \in Ranks : There(k, KeyOf(h, epoch)) # {}
-LoadsAllowed == DeferFree \/ Depth = 1           \* W-03: otherwise a load needs its fence, which models/MCProducer.tla adds
+(* Without the next condition, a load needs its fence, which models/MCProducer.tla adds (W-03 of conformance/upstream/README.md). *)
+LoadsAllowed == DeferFree \/ Depth = 1
 MayLoad(r) == ~hitFailed[r] /\ LoadsAllowed
 StoreHit(p, l) ==
   MaxOr({n \in 1..(Len(p) - 1 - l) : \A i \in (l + 1)..(l + n) : Seen(p, i, l + n) => InStore(p[i])}, 0)

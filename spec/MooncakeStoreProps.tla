@@ -68,6 +68,9 @@ BudgetKept == Cardinality(Pinned) <= MaxPinned
 NeverWaitsInVain ==
   HasPendingBlockFrees => ~stalled /\ \E b \in Blocks \ Reserved : refCount[b] > 0 /\ \A r \in Reqs : b \notin Range(blockTable[r])
 
+(* While any block has a reference, core has a reason to step.  Only steps bring the reports that release pins. *)
+KeepsStepping == FreeBlocks # Blocks => HasPendingPushWork \/ \E r \in Reqs : status[r] # "none"
+
 (* A report of an older generation changes nothing for the generation that follows it: retries grow only by a job
    that this very generation has issued.                                                                         *)
 OldGenerationHarmless ==

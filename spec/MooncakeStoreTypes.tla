@@ -16,7 +16,7 @@ CONSTANTS
   MaxJob,      \* jobs in one behaviour (a bound of the model, not of the protocol)
   MaxEpoch     \* resets with new weights in one behaviour
 
-(* This stands before the variable `epoch`. After it, TLC 1.8 would warn about the field of that name. *)
+(* TLC 1.8 may warn that the field `epoch` has the name of a variable.  That is harmless. *)
 NoJob == [kind |-> "none", request |-> 0, generation |-> 0, epoch |-> 0, items |-> {}]
 
 VARIABLES

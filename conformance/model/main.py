@@ -17,7 +17,11 @@ JOBS = 2
 TIMEOUT_S, DEEP_TIMEOUT_S = 420.0, 5400.0
 SHORT_STATES = 30_000
 CORE = (
+    "Pins",
+    "BeforeFix52360",
+    "BeforeFix51637",
     "MC",
+    "MCLive",
     "MCHazards",
     "MCStaged",
     "MCDefaultPath",
@@ -37,10 +41,11 @@ EXPECTED = {
 """By what a check expects: the results of TLC that are right, and what they are called."""
 EXAMPLE = """examples:
   ./dev spec                      all but the long models
-  ./dev spec MC                   the main case
-  ./dev spec Bug52360             a wrong version, with its counterexample as a story
+  ./dev spec Pins                 the protocol on one page
+  ./dev spec BeforeFix51637       a bug, with its counterexample as a story
+  ./dev spec MC                   the main case of the detailed model, and its companion
   ./dev spec --deep --json out.json
-  ./dev spec Bug52360 --timeline bug.json && kvledger trace show bug.json      the same as a picture
+  ./dev spec Bug52360 --timeline bug.json && kvledger trace show bug.json      a bug as a picture
   ./dev spec --cfg MCHazards      print the configuration, to run TLC by hand
 """
 Figures = dict[str, dict[str, int]]
@@ -81,6 +86,8 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Check]]:
     unknown = set(names) - {c.name for c in checks}
     if unknown:
         p.error(f"no model, reach check or mutant is named {', '.join(sorted(unknown))}. See: ./dev spec --list")
+    if options.names and not options.timeline:
+        names = [*names, *(c.companion for c in checks if c.name in names)]
     if options.ci and not names:
         return options, [c for c in checks if is_core(c)]
     return options, [c for c in checks if (c.name in names if names else options.deep or not c.deep)]
@@ -152,6 +159,8 @@ def show(check: Check, run: tlc.Run, wrong: str, *, told: bool) -> None:
         print(f"      this TLC {'is without' if run.result == 'pass' else 'has'} the {check.mechanism}")
     if run.result in tlc.VERDICTS and (wrong or told):
         print(story.tell(run.trace, run.property or check.property))
+        if not wrong and check.mechanism:
+            print(f"        In short: {check.mechanism}.")
     elif wrong and run.result not in {"pass", "timeout", *tlc.VERDICTS}:
         print("\n".join(run.output.splitlines()[-15:]))
 

@@ -39,6 +39,8 @@ class Check:
     """Of a model that keeps a refinement mapping beside its state: the module that has the same steps without it."""
     ruled_out: tuple[str, ...] = ()
     """The actions of a model that its bounds switch off."""
+    companion: str = ""
+    """A model that has what does not fit into this one, and runs whenever this one is named."""
 
     def counted(self) -> str:
         """The name under which its figures are kept: a refinement goes through the states of its base, if it changes nothing."""
@@ -85,6 +87,7 @@ def _model(entry: dict[str, Any]) -> Check:
     return Check(
         name=entry["name"], kind="model", base=entry["name"], bounds=entry["bounds"],
         deep=entry.get("deep", False), traces=entry.get("traces", 0), ruled_out=tuple(entry.get("ruled_out", ())),
+        companion=entry.get("companion", ""),
         **(REFINES | {"unmapped": "MC"} if entry.get("refines") else own),
     )  # fmt: skip
 
@@ -109,8 +112,8 @@ def _violating(name: str) -> dict[str, Any]:
 def _bug(entry: dict[str, Any]) -> Check:
     (broken,) = configurations.of_model(entry["name"]).invariants
     return Check(
-        name=entry["name"], kind="bug", module="MC", base=entry["name"], bounds=entry["bounds"],
-        mechanism=entry["mechanism"], **_violating(broken),
+        name=entry["name"], kind="bug", module=entry.get("module", "MC"), base=entry["name"],
+        bounds=entry["bounds"], mechanism=entry["mechanism"], **_violating(broken),
     )  # fmt: skip
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from conformance.tla.value import Fun, entries, rows, state
+from conformance.tla.value import Fun, entries, rows, state, variables
 
 WORDS: dict[str, dict[str, str]] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
@@ -21,7 +21,7 @@ def transfers(moving: frozenset[Fun]) -> list[tuple[int, int, int]]:
     return rows(moving, "rank", "job", "index")
 
 
-def _bytes(content: tuple[str, int]) -> str:
+def contents(content: tuple[str, int]) -> str:
     name, epoch = content
     return {"junk": "WRONG BYTES", "none": "nothing"}.get(
         name, f"the bytes of {name}" + (f" (weights {epoch})" if epoch else "")
@@ -66,6 +66,8 @@ def _jobs(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
         elif was["state"] == "live" and entry["state"] == "done":
             freed = ", ".join(f"b{b}" for b in sorted(was["held"]))
             yield f"job {j} counts as over" + (f": pins on {freed} released" if freed else "")
+        elif (missing := len(new["rankJob"]) - entry["reportCount"]) < 0 and was["reportCount"] != entry["reportCount"]:
+            yield f"job {j} has counted too many reports: its counter is at {missing}, and its pins stay"
         elif was["reported"] != entry["reported"]:
             yield f"job {j} is reported by rank {', '.join(map(str, sorted(entry['reported'])))}, others to come"
         if entry["verdict"] not in ("none", was["verdict"]):
@@ -101,11 +103,11 @@ def _bytes_move(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
     for k, cells in entries(new["memory"]).items():
         for b, content in entries(cells).items():
             if entries(entries(old["memory"])[k])[b] != content:
-                yield f"rank {k}: block {b} now holds {_bytes(content)}"
+                yield f"rank {k}: block {b} now holds {contents(content)}"
     for k, objects in entries(new["store"]).items():
         for key, content in entries(objects).items():
             if entries(entries(old["store"])[k])[key] != content:
-                yield f"store, shard {k}: key {key[0]} now holds {_bytes(content)}"
+                yield f"store, shard {k}: key {key[0]} now holds {contents(content)}"
 
 
 def _blocks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
@@ -121,33 +123,32 @@ def _blocks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
         yield f"step sent to the ranks: computes {work}; jobs {jobs}"
 
 
-def _changes(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
-    """For another module than MooncakeStore: which variables changed, plainly."""
-    for name, value in new.items():
-        if value != old.get(name):
-            yield f"{name} = {value}"
-
-
 NARRATORS = (_requests, _jobs, _trackers, _blocks, _ranks, _bytes_move)
+
+
+def _changes(before: str, after: str) -> list[str]:
+    """What differs between two printed states: in words for MooncakeStore, and as TLC prints it for another module."""
+    old, new = state(before), state(after)
+    if "status" in new:
+        return [sentence for narrate in NARRATORS for sentence in narrate(old, new)]
+    return [f"{name} = {shown}" for name, shown in sorted(variables(after).items()) if new[name] != old.get(name)]
 
 
 def tell(trace: list[tuple[str, str]], violated: str) -> str:
     """The story of a counterexample. Each paragraph is one step: number, actor, action, then what changed."""
     lines = [f"How {violated} fails, in {len(trace)} states:"]
-    old: dict[str, Any] | None = None
+    before = ""
     for number, (action, text) in enumerate(trace, start=1):
         if action == "Initial":
-            old = state(text)
+            before = text
             lines.append(f"{number:3}  nothing has happened yet; every block is free")
             continue
         actor, told = WORDS["by"].get(action, "scheduler"), WORDS["told"].get(action, action)
         lines.append(f"{number:3}  {actor}: {told}  [{action}]")
-        if not text or old is None:
+        if not text or not before:
             continue
-        new = state(text)
-        for narrate in NARRATORS if "status" in new else (_changes,):
-            for sentence in narrate(old, new):
-                lines += textwrap.wrap(sentence, 116, initial_indent="       ", subsequent_indent="         ")
-        old = new
+        for sentence in _changes(before, text):
+            lines += textwrap.wrap(sentence, 116, initial_indent="       ", subsequent_indent="         ")
+        before = text
     lines.append(f"     => {violated} does not hold here.")
     return "\n".join(lines)

@@ -14,7 +14,7 @@ from conformance.model import manifest
 from conformance.model.manifest import Check
 from conformance.tla import cfg, configurations, module, tlc
 
-UNCONDITIONAL = {"TypeOK", "Refines", "RefinesInd"}
+UNCONDITIONAL = {"TypeOK", "RefinesPins", "RefinesInd"}
 """These have something to say about every state or step, so they need no witness."""
 ABOUT_TLC = {"Canary", "UtilTest"}
 """These models test the checker and its helpers, so the rule does not apply."""

@@ -43,7 +43,7 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Proof]]:
     options = p.parse_args(argv)
     if options.tlaps and (options.solver or options.finite):
         p.error("--tlaps uses the solvers of TLAPS: leave out --solver and --finite")
-    proofs = obligations.load()
+    proofs = [proof for proof in obligations.load() if not options.tlaps or tlaps.has_proof(proof.module)]
     unknown = set(options.modules) - {proof.module for proof in proofs}
     if unknown:
         p.error(f"no proof of {', '.join(sorted(unknown))}: there are {', '.join(proof.module for proof in proofs)}")

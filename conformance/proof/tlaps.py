@@ -36,6 +36,10 @@ def modules_of(name: str) -> tuple[str, str]:
     return name, f"{name}Proof"
 
 
+def has_proof(name: str) -> bool:
+    return all(map(module.text_of, modules_of(name)))
+
+
 def text_hash(name: str) -> str:
     """Of a module and its proof, without their comments."""
     texts = [module.meaning(module.text_of(one)) for one in modules_of(name)]

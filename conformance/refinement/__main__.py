@@ -29,7 +29,7 @@ def add_commands(known: Any) -> None:
         help="only this slice; default: all but MC, the whole main case",
     )
     machine.add_argument(
-        "--bug", choices=bugs.TWINS, help="instead: take the fix for this issue of vLLM out, and show how it fails"
+        "--bug", choices=bugs.BUGS, help="instead: take the fix for this issue of vLLM out, and show how it fails"
     )
     suite.add_outputs(machine)
     twins = suite.add_command(known, "twins", commands.twins, "put each historic bug into kvledger, and find it")

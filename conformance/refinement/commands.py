@@ -69,7 +69,7 @@ def traces(arguments: argparse.Namespace) -> int:
 def _bug(arguments: argparse.Namespace) -> int:
     """Succeeds if the connector passes with the fix, and fails without it."""
     with_fix, without_fix = bugs.failures(arguments.bug, arguments.profile)
-    _say(f"With the fix for vLLM #{arguments.bug}:\n{with_fix or '  no block is freed during its copy'}")
+    _say(f"With the fix for vLLM #{arguments.bug}:\n{with_fix or '  ' + bugs.BUGS[arguments.bug].no_harm}")
     _say(f"Without it (the steps are the right model's):\n{without_fix or '  NOT FOUND'}")
     if arguments.json:
         result = {"bug": arguments.bug, "with_fix": with_fix, "without_fix": without_fix}

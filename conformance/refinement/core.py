@@ -23,16 +23,14 @@ UNTOLD = frozenset({"SlideOut", "BecomeCalm"})
 
 
 class TourPins(PinTable):
-    """A budget that the model's bound on jobs can use up."""
+    """A budget that is closed while the model's bounds allow no job."""
 
     closed = False
 
     def fits(self, chosen: int, block_id: int) -> bool:
-        """As ever, until the model may emit no more jobs."""
         return not self.closed and super().fits(chosen, block_id)
 
     def all_fit(self, blocks: int) -> bool:
-        """As ever, until the model may emit no more jobs."""
         return not self.closed and super().all_fit(blocks)
 
 
@@ -121,7 +119,10 @@ class Adapter(abc.ABC):
                     self.tables[name] = new
             method(before, after)
         except ProtocolError as error:
-            raise Divergence(f"{action} is refused: {error}") from error
+            why = str(error)
+            if error.rank is not None:  # a trace counts ranks from 1
+                why = f"{why.removesuffix(f'{error.rank})')}{error.rank + 1})"
+            raise Divergence(f"{action} is refused: {why}") from error
         for name, old, new in _tables(before, after):  # and takes blocks afterwards
             less = Counter(filter(None, old)) - Counter(new)
             self.pool.free_blocks(self.pool.blocks[b] for b in less.elements())
@@ -154,7 +155,9 @@ class Adapter(abc.ABC):
         request, wanted = self.requests[name], len(self.tables[name]) - local
         offered, waits = self.side.match(request, local * BLOCK_SIZE)
         if (offered or 0) < wanted * BLOCK_SIZE:
-            raise Divergence(f"kvledger offers {(offered or 0) // BLOCK_SIZE} blocks, the model loads {wanted}")
+            raise Divergence(
+                f"kvledger offers {(offered or 0) // BLOCK_SIZE} of the {wanted} blocks that the model loads"
+            )
         if not waits:
             raise Divergence("kvledger loads within the step")
         self._allocate(before, after, name, local)
@@ -194,8 +197,9 @@ class Adapter(abc.ABC):
         )
 
     def _build(self, before: State, after: State, name: str, tokens: int, *, sync_load: bool = False) -> None:
-        if before["nextJob"] > self.bounds.max_job:  # the model's only bound on time: as if the budget were used up
-            self.pins.closed = True
+        r = int(name) - 1
+        is_too_early = self.bounds.whole_prompts and after["fullBlocks"][r] < len(after["prompt"][r])
+        self.pins.closed = is_too_early or before["nextJob"] > self.bounds.max_job  # as if the budget were used up
         scheduled = {name: tokens} if tokens else {}
         self._send(world.StepOutput({str(x) for x in before["preempted"]}, scheduled, sync_load), before, after)
         self.requests[name].num_computed_tokens += tokens

@@ -193,17 +193,27 @@ def _rule(action: str, most: int) -> Any:
     return possible(rule(choice=st.integers(0, most - 1))(take))
 
 
+def _kinds(before: State, action: str, after: State) -> Iterator[tuple[object, ...]]:
+    """What is special about an edge: what its action does to the marks, and in which situation each job ends."""
+    marks = zip(before["mark"], after["mark"], strict=True)
+    changes = [(old["state"], old["step"], new["state"]) for old, new in marks if old["state"] != new["state"]]
+    yield action, *sorted(changes)
+    for j, (job, old, new) in enumerate(zip(before["job"], before["ledger"], after["ledger"], strict=True)):
+        if (old["state"], new["state"]) == ("live", "done"):
+            r = job["request"] - 1
+            has_failed = bool(old["bad"]) or any(lives[j]["bad"] for lives in before["rankJob"])
+            has_successor = before["tracker"][r]["generation"] not in (0, job["generation"])
+            yield job["generation"], has_failed, has_successor, before["status"][r]
+
+
 def _take_each_kind(machine: type[Machine]) -> None:
-    """Go to the nearest edge of each kind: an action, with what it does to the marks. Chance could miss a rare kind."""
+    """Go to the nearest edge of each kind, because chance could miss a rare one."""
     graph = machine.graph
     nearest: dict[object, tuple[int, ...]] = {}
     for number, (source, action, target) in enumerate(graph.edges):
-        marks = zip(graph.state(source)["mark"], graph.state(target)["mark"], strict=True)
-        changes = sorted(
-            (old["state"], old["step"], new["state"]) for old, new in marks if old["state"] != new["state"]
-        )
-        nearest.setdefault((action, *changes), (*machine.paths[source], number))
-    for path in nearest.values():
+        for kind in _kinds(graph.state(source), action, graph.state(target)):
+            nearest.setdefault(kind, (*machine.paths[source], number))
+    for path in dict.fromkeys(nearest.values()):
         walk = machine()
         try:
             for number in path:

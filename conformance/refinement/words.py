@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from conformance.model.story import _bytes
+from conformance.model.story import contents
 from conformance.refinement.world import NO_STORE
 from kvledger.cli.units import count
 
@@ -65,7 +65,7 @@ def _from_1(noun: str, numbers: Iterable[int]) -> str:
 
 def content(found: tuple[str, int] | None) -> str:
     """What a block or an object holds."""
-    return _bytes(found or ("none", 0))
+    return contents(found or ("none", 0))
 
 
 def key(shard: int, name: bytes, epoch: str = "") -> str:

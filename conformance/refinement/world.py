@@ -46,6 +46,8 @@ class Bounds:
     staged: bool
     slides: bool
     defers_frees: bool = False
+    whole_prompts: bool = False
+    """Whether the budget has no room for a request until its last block is computed."""
 
     @classmethod
     def read(cls, cfg_text: str) -> "Bounds":
@@ -59,6 +61,7 @@ class Bounds:
             staged="Staged" in found,
             slides="Sliding" in found,
             defers_frees=found["DeferFree"] == "TRUE",
+            whole_prompts=found.get("MayEmit") == "AtPromptEnd",
         )
 
     def copies(self, job: Job) -> bool:

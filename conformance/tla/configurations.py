@@ -70,7 +70,7 @@ def _changed(base: cfg.Cfg, entry: dict[str, Any]) -> cfg.Cfg:
 
 def is_temporal(name: str) -> bool:
     """Whether TLC must be given this property of MooncakeStore under PROPERTIES."""
-    return name in ("Refines", "RefinesInd") or is_liveness(name) or "[]" in _definition(name)
+    return name == "RefinesInd" or is_liveness(name) or "[]" in _definition(name)
 
 
 def is_liveness(name: str) -> bool:

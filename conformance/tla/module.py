@@ -44,9 +44,10 @@ def text_of(module: str) -> str:
 
 
 def _imports(text: str) -> list[str]:
+    """The extended modules come last, because their names hide those of an instance."""
     plain = without_comments(text)
     extended = " ".join(re.findall(r"\bEXTENDS\s+([\w, \n]+?)\n(?=\S|\n)", plain))
-    return re.findall(r"\w+", extended) + re.findall(r"\bINSTANCE (\w+)", plain)
+    return re.findall(r"\bINSTANCE (\w+)", plain) + re.findall(r"\w+", extended)
 
 
 @functools.cache

@@ -12,6 +12,7 @@
 (* The rank records a fence at each bind.  An early load waits for the     *)
 (* fence of the previous step, and so runs beside that step's forward.     *)
 (* Any other load waits for the fence of its own step, as in MCProducer.   *)
+(* impl/kvledger/vllm_glue/vllm-contract.md has what we rely on in vLLM.   *)
 (***************************************************************************)
 EXTENDS Naturals
 
@@ -36,8 +37,8 @@ scheduler == <<scheduled, ended, owner, used, touches, load>>
 rank == <<launched, bound, fence, state, asked>>
 vars == <<engine, scheduler, rank, ran>>
 
-Engines == [defers : BOOLEAN,     \* vLLM frees a block only after the outputs of the steps that use it (contract G10, G38)
-            pipeline : BOOLEAN,   \* a stage copies a request's state at the start of a later step (H-25)
+Engines == [defers : BOOLEAN,     \* vLLM frees a block only after the outputs of the steps that use it (G10 and G38 of vllm-contract.md)
+            pipeline : BOOLEAN,   \* a stage copies a request's state at the start of a later step (H-25 of vllm-contract.md)
             sibling : BOOLEAN]    \* another connector may use a freed block until its hooks of the next step have run
 
 Before(s) == 3 * s - 2
@@ -94,7 +95,7 @@ Output ==
   /\ UNCHANGED <<engine, scheduled, owner, used, touches, load, rank, ran>>
 
 (* The steps in flight have failed, and vLLM may free the block without their outputs.  kvledger still counts these steps as
-   in flight.  The rank waits for its device before the engine goes on (H-26). *)
+   in flight.  The rank waits for its device before the engine goes on (H-26 of vllm-contract.md). *)
 Recover ==
   /\ load.step = 0 /\ ran = After(scheduled) /\ used' = 0
   /\ UNCHANGED <<engine, scheduled, ended, owner, touches, load, rank, ran>>

@@ -10,6 +10,7 @@ Yes2(x, y) == TRUE
 
 (* pins *)
 PinAllButTail(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.index # Max(IndicesOf(J.items))}} ELSE {}
+PinLastBlock(J) == IF J.kind = "store" THEN {x.block : x \in {x \in J.items : x.index = Max(IndicesOf(J.items))}} ELSE {}
 ReleaseWithEachReport(j) == Heard(j) # {}
 ReleaseIfStored(j) == Complete(j) /\ BadOf(j) = {}
 
@@ -60,6 +61,10 @@ KeyOfCore(h, e) == <<CHOOSE g \in Hashes : Alike(g, h), e>>
 WantWhateverIsHit(t, T, p, n, K) == {i \in Due(t, n) : p[i] \notin K /\ ~HashInFlight(p[i])}
 
 (* counting reports *)
+ReportersByRequest(j) ==
+  LET jobsOfId == {i \in JobIds : job[i].request = job[j].request}
+  IN {k \in Ranks : /\ \E i \in jobsOfId : Word(k, i) \in pipeline[1].reported
+                    /\ j = Max(jobsOfId \cap Live)}
 HeardByRequest(j) == UNION {{<<i, k>> : k \in ledger[i].reported \cup Heard(i)} : i \in {i \in Live : job[i].request = job[j].request}}
 CompletePerRequest(j) == j \in Live /\ Cardinality(HeardByRequest(j)) >= Cardinality(Ranks)
 CompleteAtFirst(j) == j \in Live /\ Count(j) >= 1

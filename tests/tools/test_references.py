@@ -124,6 +124,12 @@ def test_each_number_that_is_referred_to_is_defined() -> None:
     assert sorted(set(dangling)) == []
 
 
+def test_a_module_of_the_specification_names_the_page_of_each_number_that_it_cites() -> None:
+    cited = {(p, defined()[n][0]) for p in tracked() if p.suffix == ".tla" for n in NUMBER.findall(written(p))}
+    assert {page for _, page in cited} == {CONTRACT, FOUND}
+    assert [f"{name(p)}: {page}" for p, page in cited if page not in written(p)] == []
+
+
 def test_each_link_leads_to_a_file_and_a_heading() -> None:
     assert [f"{name(p)}: {link}" for p in pages() for link in broken_links(p, p.read_text(encoding="utf-8"))] == []
 
@@ -178,7 +184,7 @@ def test_what_counts_as_a_broken_place(file: str, text: str, wrong: str) -> None
 
 def test_what_counts_as_a_broken_link() -> None:
     page = ROOT / "docs/README.md"
-    text = "# A `b`: C\n[ok](internals/protocol.md) [ok](#a-b-c) [ok](../spec/README.md#the-proof) [ok](https://x) `[no](code)`\n"
+    text = "# A `b`: C\n[ok](internals/protocol.md) [ok](#a-b-c) [ok](../spec/README.md#the-theorem) [ok](https://x) `[no](code)`\n"
     assert broken_links(page, text) == []
     bad = ["gone.md", "#a-b", "internals/protocol.md#gone", "../../outside.md"]
     assert broken_links(page, text + " ".join(f"[bad]({link})" for link in bad)) == bad

@@ -27,7 +27,7 @@ def rank_number(parallel: "ParallelConfig", *, stage: int, tensor_rank: int, pre
 def replicas(parallel: "ParallelConfig", tensor_replicas: int) -> int:
     """Ranks that hold the same, one after the other. `tensor_replicas` is vLLM's number of such tensor parallel ranks.
 
-    With prefill-context parallelism each rank gets the KV of all (G22), unless decode-context parallelism divides it: then
+    With prefill-context parallelism each rank gets the KV of all (contract G22), unless decode-context parallelism divides it: then
     vLLM's number is not one of ranks that follow each other here, and each counts as one of its own.
     """
     prefill_ranks = int(parallel.prefill_context_parallel_size)

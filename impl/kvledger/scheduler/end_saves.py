@@ -160,7 +160,7 @@ class EndSaves:
         return job
 
     def take(self) -> tuple[list[Job], list[Job]]:
-        """`Tell`: the jobs for the ranks, and the jobs to drop. vLLM caches an answer's state only after its end (G32)."""
+        """`Tell`: the jobs for the ranks, and the jobs to drop. vLLM caches an answer's state only after its end (contract G32)."""
         told: list[Job] = []
         dropped: list[Job] = []
         for job, admission, awaited in self._due:

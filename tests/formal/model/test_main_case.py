@@ -2,17 +2,13 @@
 
 import re
 import shutil
-import subprocess
 
 import pytest
 
 from conformance.model import main, manifest, vacuity
-from conformance.tla import cfg, configurations, java, tlc, value
+from conformance.tla import cfg, configurations, value
 from conformance.tla.tlc import SPEC
-
-README = (SPEC / "README.md").read_text(encoding="utf-8")
-PRINTED = {command.split()[1]: command for command in re.findall(r"java -cp tla2tools.jar tlc2.TLC (.*)", README)}
-"""TLC's arguments, by configuration."""
+from tests.formal.model.plain import PRINTED, README, plain_tlc
 
 
 @pytest.fixture
@@ -20,17 +16,7 @@ def top(tmp_path):
     """A copy of the files at the top, without the folders below."""
     for file in [*SPEC.glob("*.tla"), *SPEC.glob("*.cfg")]:
         shutil.copy(file, tmp_path)
-    (tmp_path / ".tlaplus").mkdir()
-    (tmp_path / ".tlaplus/esc.txt").write_text("NO_STATISTICS\n")  # a newer TLC calls home
     return tmp_path
-
-
-def plain_tlc(folder, arguments):
-    """Without the runner's flags and library path, and so with TLC's check for deadlocks."""
-    folders = [f"-Djava.io.tmpdir={folder}", f"-Duser.home={folder}"]
-    command = [java.java(), *folders, "-cp", java.jar(), "tlc2.TLC", *arguments.split()]
-    ended = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=1200, check=False)
-    return tlc.read(ended.stdout, ended.returncode)
 
 
 @pytest.mark.deep
@@ -67,17 +53,17 @@ def test_52360_a_preempted_requests_block_is_overwritten_and_then_stored(top):
     assert story[-1][1]["store"][0]["c", 0] == ("b", 0)
 
 
-def test_51637_the_report_of_an_ids_first_request_ends_the_job_of_its_second(top):
+def test_51637_an_old_job_counts_for_the_resumed_request_whose_block_is_never_freed(top):
     run = plain_tlc(top, PRINTED["Bug51637.cfg"])
-    assert (run.result, run.property) == ("invariant", "PinnedNotFreed"), run.output
-    assert [state["prompt"][1] for _, state in steps(run, "Arrive")] == [("c",), ("d",)]
+    assert (run.result, run.property) == ("invariant", "NoLeak"), run.output
+    story = [action for action, _ in steps(run, "Arrive", "AdmitCompute", "Preempt", "Finish")]
+    assert story == ["Arrive", "AdmitCompute", "Preempt", "AdmitCompute", "Finish"]
     last = value.state(run.trace[-1][1])
-    assert [job["state"] for job in last["rankJob"][0]] == ["gone", "running"]
-    assert [entry["state"] for entry in last["ledger"]] == ["live", "done"]
+    assert (last["ledger"][1]["reportCount"], last["refCount"]) == (2, (0, 1))
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize(("issue", "wrong"), [("52360", "Pins"), ("51637", "Reporters")])
+@pytest.mark.parametrize(("issue", "wrong"), [("52360", "Pins"), ("51637", "Count")])
 def test_a_bug_passes_without_its_wrong_definition(top, issue, wrong):
     fixed = configurations.of_model(f"Bug{issue}").changed({wrong: ""})
     (top / f"Bug{issue}.cfg").write_text(fixed.text())
@@ -93,6 +79,6 @@ def test_ci_breaks_each_property_of_the_main_case_with_a_mutant():
 
 
 def test_ci_runs_each_check_that_the_readme_names():
-    named = set(re.findall(r"\./dev spec ((?:MC|Bug)\w*)", README))
-    assert len(named) > 8
+    named = {name for names in re.findall(r"\./dev spec((?: \w[\w.-]*)+)", README) for name in names.split()}
+    assert len(named) > 16
     assert named <= {check.name for check in main.read(["--ci"])[1]}

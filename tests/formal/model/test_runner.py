@@ -231,7 +231,7 @@ def test_what_it_does_not_know_is_refused(arguments: str, says: str, capsys: pyt
 def test_names_choose_what_runs_and_long_models_run_when_asked_for() -> None:
     everything = manifest.load()
     assert [c.name for c in main.read(["no-pins", "MC"])[1]] == [
-        c.name for c in everything if c.name in ("MC", "no-pins")
+        c.name for c in everything if c.name in ("MC", "MCLive", "no-pins")
     ]
     assert main.read([])[1] == [c for c in everything if not c.deep]
     assert main.read(["--deep"])[1] == everything

@@ -1,6 +1,7 @@
-"""The inductive model is proved for sets of any finite size, by both solvers."""
+"""The core and the inductive model are proved for sets of any finite size, by both solvers."""
 
 import json
+import re
 
 import pytest
 
@@ -14,10 +15,11 @@ pytestmark = [pytest.mark.short, pytest.mark.starts_first]
 
 
 @pytest.mark.timeout(1200)
-def test_the_inductive_model_is_proved_by_both_solvers(capsys, tmp_path):
+def test_both_modules_are_proved_by_both_solvers(capsys, tmp_path):
     """But for what `spec/tools/proofs.toml` leaves to z3."""
     assert main(["--json", str(tmp_path / "result.json")]) == 0
-    assert "for sets of any finite size: proved" in capsys.readouterr().out
+    proved = re.findall(r"^(\w+): .* for sets of any finite size: proved", capsys.readouterr().out, re.M)
+    assert proved == ["Pins", "MooncakeStoreInd"]
     results = [r for part in json.loads((tmp_path / "result.json").read_text()) for r in part["results"]]
     both = [r for r in results if r["proved"] == dict.fromkeys(SOLVERS, True)]
     only_z3 = [r for r in results if r["proved"] == {"z3": True}]
@@ -29,7 +31,7 @@ def test_the_inductive_model_is_proved_by_both_solvers(capsys, tmp_path):
 def test_cvc5_counts_the_references_of_a_scheduled_step_with_room_to_spare(monkeypatch):
     """A search that is near its limit passes or fails by chance, because it depends on what the process has proved before."""
     monkeypatch.setattr(solvers, "CVC5_STEPS", solvers.CVC5_STEPS // 3)
-    (proof,) = obligations.load()
+    (proof,) = (proof for proof in obligations.load() if proof.module == "MooncakeStoreInd")
     prover = obligations.Prover(sany.read(tlc.find(f"{proof.module}.tla")), proof)
     world = Arbitrary(prover.names)
     schedule = next(part for part in prover.parts() if part.name == "Schedule")

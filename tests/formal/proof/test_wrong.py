@@ -23,7 +23,7 @@ from conformance.tla import tlc
 pytestmark = pytest.mark.starts_first
 
 WRONG = {w["name"]: w for w in tomllib.loads((Path(__file__).parent / "wrong.toml").read_text())["wrong"]}
-(PROOF,) = obligations.load()
+(PROOF,) = (proof for proof in obligations.load() if proof.module == "MooncakeStoreInd")
 SOURCE = tlc.find(f"{PROOF.module}.tla").read_text()
 SIZES = (1, 2, 3)
 BROKEN_RULES = ("start-without-verdict", "mark-survives-allocation", "base-not-checked")

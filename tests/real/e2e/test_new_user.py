@@ -70,7 +70,8 @@ def files(terminal):
 
 
 def test_the_first_screen_and_the_other_commands_of_dev(terminal):
-    assert re.search(r"^ok +MC .* pass", terminal.run("./dev spec MC", online=True), re.MULTILINE)
+    assert re.search(r"^ok +MC .* pass", terminal.run("./dev spec Pins MC", online=True), re.MULTILINE)
+    assert "r1 :> -1" in terminal.run("./dev spec BeforeFix52360 BeforeFix51637", online=True)
     terminal.run("./dev prove", online=True)
     assert not (terminal.clone / ".venv").exists()
 
