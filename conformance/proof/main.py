@@ -46,7 +46,8 @@ def read(argv: Sequence[str] | None) -> tuple[argparse.Namespace, list[Proof]]:
     proofs = [proof for proof in obligations.load() if not options.tlaps or tlaps.has_proof(proof.module)]
     unknown = set(options.modules) - {proof.module for proof in proofs}
     if unknown:
-        p.error(f"no proof of {', '.join(sorted(unknown))}: there are {', '.join(proof.module for proof in proofs)}")
+        kind, known = "TLAPS proof" if options.tlaps else "proof", ", ".join(proof.module for proof in proofs)
+        p.error(f"no {kind} of {', '.join(sorted(unknown))}. Remedy: name one of these: {known}")
     return options, [proof for proof in proofs if not options.modules or proof.module in options.modules]
 
 

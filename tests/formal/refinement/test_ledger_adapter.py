@@ -174,7 +174,7 @@ def test_wrong_answers_to_core_are_seen(adapter, monkeypatch):
 
 def test_action_that_kvledger_refuses_is_a_divergence(adapter):
     adapter.rank[0].accept(adapter.job(1))
-    with pytest.raises(Divergence, match="RankAccept is refused: job told twice"):
+    with pytest.raises(Divergence, match=r"RankAccept is refused: job told twice.*rank 1\)$"):
         hold_and_confirm(adapter)
 
 

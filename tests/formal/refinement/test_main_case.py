@@ -34,7 +34,8 @@ def story(name, wrong=machine.any_difference):
 
 
 @pytest.mark.parametrize(("name", "comeback"), [("main", "Finish .* Arrive"), ("retry", "Preempt")])
-def test_an_old_job_that_changes_the_request_with_its_id_is_found(name, comeback):
+def test_an_old_job_that_changes_the_request_with_its_id_is_found_without_luck(name, comeback, monkeypatch):
+    monkeypatch.setattr(machine, "run_state_machine_as_test", lambda *_, **__: None)
     with Edit("protocol.ledger:Ledger._current", " and tracker.generation == entry.job.generation", "").applied():
         assert re.search(rf"{comeback} .* AdmitCompute .* job 1 counts as over.* => .*request", story(name))
 
