@@ -7,11 +7,12 @@ def mine(setup: Setup) -> dict[str, Any]:
 test_scenarios = scenario_tests(mine)
 """
 
+import dataclasses
 import functools
 from collections.abc import Callable, Collection
 from typing import Any
 
-from kvledger_conformance.properties import require
+from kvledger_conformance.properties import remedy, require
 from kvledger_conformance.suite import verdicts
 from kvledger_conformance.suite.known import names as known_names
 from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
@@ -67,4 +68,7 @@ def scenario_tests(
 
 
 def _told(verdict: verdicts.Verdict) -> str:
-    return str(verdict) + ("" if verdict.violation is None else f"\n{verdict.violation.story}")
+    violation = verdict.violation
+    if violation is None:
+        return str(verdict)
+    return f"{verdict}\n{violation.story}\nRemedy: {remedy(violation.name, dataclasses.asdict(violation.shape))}"

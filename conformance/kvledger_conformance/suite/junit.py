@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 from xml.etree import ElementTree
 
-from kvledger_conformance.suite import prose, verdicts
+from kvledger_conformance.suite import prose, report, verdicts
 from kvledger_conformance.suite.result import HOLDS, Finding, Result
 
 NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -35,7 +35,7 @@ def write(result: Result, path: Path) -> None:
 def _control(suite: ElementTree.Element, result: Result) -> None:
     case = _case(suite, "control", "store, forget, load")
     if result.control != HOLDS:
-        stories = [finding.story for finding in result.findings]
+        stories = [_story(finding) for finding in result.findings]
         _mark(case, "failure" if stories else "error", result.control, "\n".join(stories))
 
 
@@ -55,11 +55,15 @@ def _case(suite: ElementTree.Element, kind: str, name: str) -> ElementTree.Eleme
 
 
 def _found(case: ElementTree.Element, finding: Finding) -> None:
-    message, text = f"{finding.property}: {finding.what}", f"{prose.told(finding.script)}\n\n{finding.story}"
+    message, text = f"{finding.property}: {finding.what}", f"{prose.told(finding.script)}\n\n{_story(finding)}"
     if finding.known:
         _mark(case, "skipped", f"a known failure: {message}", text)
     else:
         _mark(case, "failure", message, text)
+
+
+def _story(finding: Finding) -> str:
+    return f"{finding.story}\n\n{report.remedy_line(finding)}"
 
 
 def _mark(case: ElementTree.Element, tag: str, message: str, text: str = "") -> None:

@@ -5,8 +5,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite.result import Result, shortest
+from kvledger_conformance.properties import PROPERTIES, remedy
+from kvledger_conformance.suite.result import Finding, Result, shortest
 
 
 def write_json(result: Result, path: Path) -> None:
@@ -29,9 +29,16 @@ def write_json(result: Result, path: Path) -> None:
         "vllm_bugs": result.vllm_bugs,
         "properties": {name: None if name in result.not_checked else name not in result.broken for name in PROPERTIES},
         "verdicts": {name: result.verdict(name) for name in PROPERTIES},
-        "violations": [{**asdict(f), "steps": len(f.script)} for f in result.findings],
+        "violations": [
+            {**asdict(f), "steps": len(f.script), "remedy": remedy(f.property, f.shape)} for f in result.findings
+        ],
     }
     path.write_text(json.dumps(values, indent=1) + "\n")
+
+
+def remedy_line(finding: Finding) -> str:
+    """What stands under a finding's story."""
+    return f"Remedy: {remedy(finding.property, finding.shape)}"
 
 
 def table(head: list[str], rows: list[list[Any]]) -> list[str]:
@@ -88,6 +95,7 @@ def markdown(result: Result) -> str:
         source = f" ({finding.source})" if finding.source else ""
         past = f" Looking past: {', '.join(finding.past)}." if finding.past else ""
         lines += ["", f"### `{name}`", "", f"{finding.found_by}{source}.{past}", "", "```", finding.story, "```"]
+        lines += ["", remedy_line(finding)]
     return "\n".join(lines) + "\n"
 
 

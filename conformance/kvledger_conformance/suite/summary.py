@@ -1,4 +1,4 @@
-"""The end of a run on the screen: the shortest story of each broken property, the verdicts, and a last line."""
+"""The end of a run on the screen: the shortest story and the remedy of each broken property, the verdicts, and a last line."""
 
 import shutil
 import textwrap
@@ -13,11 +13,14 @@ NEEDS_CHECKSUM = (
     "wrong-objects-refused needs a checksum. If the connector is meant to trust its store, use --damage none."
 )
 REUSED_ID = "A story uses a request id twice. vLLM makes ids unique by default; to rely on that, use --reuse-ids never."
+EXAMPLE = (
+    "A connector that keeps every property, with the reason for each rule: kvledger_conformance/connectors/files.py"
+)
 
 
 def stories(result: Result) -> list[str]:
     """The shortest new finding of each property, with all that the suite has seen."""
-    return [f"\n{_heading(finding)}\n{finding.story}" for finding in _new(result)]
+    return [f"\n{_heading(one)}\n{one.story}\n{_wrapped(report.remedy_line(one), '  ')}" for one in _new(result)]
 
 
 def lines(result: Result, known: Collection[str], *, with_stories: bool) -> list[str]:
@@ -40,11 +43,8 @@ def _heading(finding: Finding) -> str:
 
 
 def _in_brief(finding: Finding) -> list[str]:
-    script = finding.script
-    if " finish\n" in finding.story and all(action["do"] != "finish" for action in script):
-        script = [*script, {"do": "finish"}]  # a shortened script leaves out what ends every run
     breach = f"=> {finding.property}: {finding.what}"
-    return [_heading(finding), _wrapped(prose.told(script)), _wrapped(breach)]
+    return [_heading(finding), *map(_wrapped, (prose.told(finding.script), breach, report.remedy_line(finding)))]
 
 
 def _wrapped(text: str, indent: str = "    ") -> str:
@@ -61,6 +61,8 @@ def _remarks(result: Result, known: Collection[str]) -> list[str]:
     passing = {one[key] for one in result.scenarios if one["broke"] is None for key in ("id", "name")}
     if mended := sorted(passing.intersection(known)):
         remarks.append(f"These known failures hold now, so remove them from the file: {', '.join(mended)}.")
+    if _new(result):
+        remarks.append(EXAMPLE)
     return remarks
 
 
