@@ -8,6 +8,7 @@ Many connectors leave a thread behind for each engine, and a run builds hundreds
 out all older threads, except those that were there after the control: a connector's engines may share them.
 """
 
+import math
 import os
 import threading
 import time
@@ -17,7 +18,9 @@ from contextlib import contextmanager
 PAUSE_S = 0.0003
 TIMEOUT_S = 60.0
 last_rest = 0.0
-"""When `settle` has last looked. It runs in every step, so a thread that is stuck in a hook does not get here."""
+"""When `settle` has last returned. It runs in every step, so a thread that is stuck in a hook does not get here.
+
+It is infinite while `settle` runs: a busy host may prolong a pause there, and that is no hook that waits."""
 
 
 def _read(path: str) -> bytes:
@@ -111,13 +114,16 @@ def settle(timeout_s: float = TIMEOUT_S, pause_s: float = PAUSE_S) -> None:
     global last_rest  # noqa: PLW0603 - of the process, as its threads are
     own = str(threading.get_native_id())
     deadline = time.monotonic() + timeout_s
-    before = _look(own)
-    while True:
+    last_rest = math.inf
+    try:
+        before = _look(own)
+        while True:
+            time.sleep(pause_s)
+            after = _look(own)
+            if after is not None and after == before:
+                return
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"a thread of the connector was still running after {timeout_s:g} s")
+            before = after
+    finally:
         last_rest = time.monotonic()
-        time.sleep(pause_s)
-        after = _look(own)
-        if after is not None and after == before:
-            return
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"a thread of the connector was still running after {timeout_s:g} s")
-        before = after

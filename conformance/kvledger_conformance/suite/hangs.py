@@ -21,6 +21,9 @@ from kvledger_conformance.suite import blame
 LOOK_S = 0.01
 POLLING_S = 2.0
 """A hook that polls is never still. After so long it counts as waiting all the same."""
+STALL_S = 0.25
+"""The most that counts of the time between two looks. In a longer gap the watcher could not run, as during a garbage
+collection, and then neither could a hook's threads."""
 INTERRUPT = signal.SIGURG
 """Ignored by default, and not the signal of pytest's timeouts."""
 
@@ -39,32 +42,42 @@ class _Watcher:
     def __init__(self, seconds: float, engine: Engine | None) -> None:
         self._seconds, self._engine = seconds, engine
         self._main = threading.get_ident()
-        self._since = time.monotonic()
+        self._since = self._looked = time.monotonic()
+        self._stuck_s = 0.0
+        """For how long the main thread has not been seen between two hooks."""
         self.over = threading.Event()
 
-    def _stuck_s(self) -> float:
-        """How long ago the main thread was last seen between two hooks."""
-        return time.monotonic() - max(self._since, watch.last_rest)
+    def _look(self) -> float:
+        """Bring `_stuck_s` up to date, and return it."""
+        before, self._looked = self._looked, time.monotonic()
+        seen_s = self._stuck_s + min(self._looked - before, STALL_S)
+        self._stuck_s = max(0.0, min(seen_s, self._looked - max(self._since, watch.last_rest)))
+        return self._stuck_s
 
     def watch(self) -> None:
         while not self.over.wait(LOOK_S):
-            if self._stuck_s() >= self._seconds:
+            if self._look() >= self._seconds:
                 signal.pthread_kill(self._main, INTERRUPT)
-            elif self._engine is not None and self._stuck_s() >= LOOK_S:
+            elif self._engine is not None and self._stuck_s >= LOOK_S:
                 self._serve(self._engine)
 
     def _serve(self, engine: Engine) -> None:
         forwards = any(rank.stream.is_awaited for rank in engine.ranks)
         calls = engine.world.hook_thread is not None and engine.world.held()
-        if (forwards or calls) and (self._stuck_s() >= POLLING_S or watch.is_still(LOOK_S)):
+        if (forwards or calls) and self._is_waiting():
             if forwards:
                 signal.pthread_kill(self._main, INTERRUPT)
             else:
                 engine.world.serve_hook()
 
+    def _is_waiting(self) -> bool:
+        if self._stuck_s >= POLLING_S:
+            return True
+        return watch.is_still(LOOK_S) and self._look() >= LOOK_S  # the main thread may have gone to rest meanwhile
+
     def interrupted(self, _signal: int, frame: FrameType | None) -> None:
         """In the main thread, which alone may run forwards."""
-        hung, in_hook = self._stuck_s() >= self._seconds, _is_in_hook(frame)
+        hung, in_hook = min(self._stuck_s, time.monotonic() - self._since) >= self._seconds, _is_in_hook(frame)
         if hung:
             self._since = time.monotonic()
         if hung and in_hook:
