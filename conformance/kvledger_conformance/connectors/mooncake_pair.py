@@ -6,6 +6,7 @@ also times ZeroMQ's and HTTP's waits, and neither the sockets nor the server lea
 
 import asyncio
 import contextlib
+import copy
 import functools
 import importlib
 import itertools
@@ -83,6 +84,7 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
         loops.run_timers()
 
     _after_time_passes(setup, meet_time_limits)
+    _copy_metadata(setup, connector.MooncakeConnectorWorker)
 
     engine_class = functools.partial(TransferEngine, network)
     if hasattr(connector, "_load_transfer_engine"):
@@ -98,6 +100,12 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
     httpx, server = connector.httpx, connector.MooncakeBootstrapServer(HOST, 0)
     client = functools.partial(httpx.AsyncClient, transport=_transport(httpx, server.app, setup.link))
     setup.patch(connector, "httpx", _Except(httpx, AsyncClient=client))
+
+
+def _copy_metadata(setup: Setup, worker: Any) -> None:
+    """A rank counts in a step's metadata, so each needs its own, as in a process of its own."""
+    start = worker.start_load_kv
+    setup.patch(worker, "start_load_kv", lambda self, metadata: start(self, copy.deepcopy(metadata)))
 
 
 def _after_time_passes(setup: Setup, react: Callable[[], None]) -> None:
