@@ -74,6 +74,8 @@ def test_no_scenario_breaks_the_example(depth):
 @pytest.mark.parametrize("slip", SLIPS)
 def test_a_slip_is_found(slip, monkeypatch):
     changes, scenario, broken = SLIPS[slip]
+    if broken == "bounded-retries" and compat.RELEASE >= (0, 36):
+        pytest.skip("from 0.36 on, vLLM itself takes no hit after a failed load")
     source, module = SOURCE, types.ModuleType("slipped_files")
     for right, wrong in changes.items():
         assert source.count(right) == 1
