@@ -6,7 +6,6 @@ also times ZeroMQ's and HTTP's waits, and neither the sockets nor the server lea
 
 import asyncio
 import contextlib
-import copy
 import functools
 import importlib
 import itertools
@@ -84,7 +83,6 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
         loops.run_timers()
 
     _after_time_passes(setup, meet_time_limits)
-    _copy_metadata(setup, connector.MooncakeConnectorWorker)
 
     engine_class = functools.partial(TransferEngine, network)
     if hasattr(connector, "_load_transfer_engine"):
@@ -102,13 +100,8 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
     setup.patch(connector, "httpx", _Except(httpx, AsyncClient=client))
 
 
-def _copy_metadata(setup: Setup, worker: Any) -> None:
-    """A rank counts in a step's metadata, so each needs its own, as in a process of its own."""
-    start = worker.start_load_kv
-    setup.patch(worker, "start_load_kv", lambda self, metadata: start(self, copy.deepcopy(metadata)))
-
-
 def _after_time_passes(setup: Setup, react: Callable[[], None]) -> None:
+    """Time limits also end on an engine that takes no step, so no hook can look after them."""
     let_time_pass = Engine.let_time_pass
 
     def then_react(engine: Engine, seconds: float = 1.0) -> None:
@@ -163,10 +156,10 @@ class _Loop(asyncio.SelectorEventLoop):
         finally:
             self._stopped.set()
 
-    def run_in_executor(self, executor: Executor | None, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
+    def run_in_executor(self, executor: Executor | None, *job: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         if executor is not None:
             self._executors.add(executor)
-        return super().run_in_executor(executor, func, *args)
+        return super().run_in_executor(executor, *job)
 
     def end(self) -> None:
         """End the loop's tasks and threads. The connector does so only when Python collects it, if at all."""
@@ -231,7 +224,7 @@ class _Socket(zmq.asyncio.Socket):
     def send(self, data: Any, *_: Any, **__: Any) -> Any:
         return self.send_multipart([data])
 
-    async def send_multipart(self, msg_parts: Any, *_: Any, **__: Any) -> None:
+    async def send_multipart(self, msg_parts: Any, *_: Any, **__: Any) -> None:  # type: ignore[override]
         loop = asyncio.get_running_loop()
         with contextlib.suppress(LinkError):  # ZeroMQ does not tell a sender that a message cannot leave
             self.context.link.notice(lambda: loop.call_soon_threadsafe(self._deliver, msg_parts))

@@ -12,7 +12,7 @@ from typing import Any
 from kvledger_conformance.link.link import Link, LinkError, Move
 from kvledger_conformance.stream import HOLD_TIMEOUT_S
 
-OK, FAILED, INVALID_ARGUMENT, OVERLAPPED = 0, -1, -1, -7
+OK, FAILED, INVALID_ARGUMENT, NOT_REGISTERED, OVERLAPPED = 0, -1, -1, -3, -7
 TRANSFER_TIMEOUT_S = 30.0
 """Mooncake's default for `MC_TRANSFER_TIMEOUT`."""
 Numbers = Sequence[int]
@@ -97,8 +97,8 @@ class TransferEngine:
         return OK
 
     def batch_unregister_memory(self, buffer_addresses: Numbers) -> int:
-        self._registered = {begin: size for begin, size in self._registered.items() if begin not in buffer_addresses}
-        return OK
+        sizes = [self._registered.pop(address, None) for address in buffer_addresses]
+        return NOT_REGISTERED if None in sizes else OK
 
     def _holds(self, address: int, size: int) -> bool:
         return any(begin <= address and address + size <= begin + length for begin, length in self._registered.items())
@@ -127,7 +127,7 @@ class TransferEngine:
         return self.batch_transfer_sync_write(target_hostname, *columns)
 
     def _is_valid(self, peer_name: str, here: Numbers, there: Numbers, sizes: Numbers) -> bool:
-        """Both ends must be registered, as for RDMA. Over TCP, Mooncake checks only the peer's."""
+        """Both ends must be registered. That is the rule of RDMA, which vLLM uses by default."""
         peer = self._network.engines.get(peer_name)
         if peer is None or not len(here) == len(there) == len(sizes):
             return False
