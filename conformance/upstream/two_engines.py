@@ -1,6 +1,7 @@
 """A prefiller and a decoder: two real vLLM engines on a CPU, with the real NIXL or Mooncake between them.
 
 This process plays the proxy. The connectors are unchanged, and their data goes through TCP on 127.0.0.1.
+Only the number of the current device, which a CPU lacks, is supplied for Mooncake's connectors.
 Needs real_engine.py for the model, and for NIXL the packages nixl and nixl-cu12.
 """
 
@@ -38,6 +39,7 @@ LEASE = 6
 BLOCKS = 12
 START, WAIT = 400, 30
 """Seconds for an engine to start, and for anything else."""
+NO_ANSWER = "no answer"
 
 type Params = dict[str, Any]
 
@@ -53,6 +55,8 @@ class Answer:
     tokens: list[int] = field(default_factory=list)
     cached: int = 0
     params: Params | None = field(default=None, repr=False)
+    logprob: float | None = field(default=None, repr=False)
+    """Of the whole answer."""
 
 
 class Server:
@@ -63,6 +67,7 @@ class Server:
         torch.accelerator.current_device_index = lambda: 0  # MooncakeConnector asks for it, and a CPU has none
         self.answers: dict[str, Answer] = {}
         self.pause = 0.0
+        self.stop: list[int] = []
         self.engine = vllm.LLM(**flags).llm_engine
         self.scheduler = self.engine.engine_core.engine_core.scheduler
         while True:
@@ -77,20 +82,31 @@ class Server:
         """Each step takes so much longer, as with a large model."""
         self.pause = seconds
 
+    def stop_at(self, token: int) -> None:
+        """Later requests have this stop token."""
+        self.stop = [token]
+
     def step(self) -> None:
         for output in self.engine.step():
             if output.finished:
                 (first,) = output.outputs
                 found = first.finish_reason, list(first.token_ids), output.num_cached_tokens, output.kv_transfer_params
-                self.answers[output.request_id] = Answer(*found)
+                self.answers[output.request_id] = Answer(*found, first.cumulative_logprob)
 
     def add(self, name: str, tokens: list[int], params: Params | None, count: int, salt: str | None = None) -> None:
         extra = {"kv_transfer_params": params} if params else None
-        sampling = vllm.SamplingParams(temperature=0, max_tokens=count, detokenize=False, extra_args=extra)
+        sampling = vllm.SamplingParams(
+            temperature=0, max_tokens=count, logprobs=0, stop_token_ids=self.stop, detokenize=False, extra_args=extra
+        )
         self.engine.add_request(name, {"prompt_token_ids": tokens} | ({"cache_salt": salt} if salt else {}), sampling)
 
     def abort(self, name: str) -> None:
         self.engine.abort_request([name])
+
+    def add_and_abort(self, name: str, tokens: list[int], params: Params | None) -> None:
+        """Both arrive between the same two steps."""
+        self.add(name, tokens, params, 1)
+        self.abort(name)
 
     def answer(self, name: str) -> Answer | None:
         return self.answers.pop(name, None)
@@ -152,7 +168,7 @@ class Engine:
         self.call(Server.add, name, tokens, params, count)
 
     def answer(self, name: str, seconds: float = WAIT) -> Answer:
-        return until(lambda: self.call(Server.answer, name), seconds) or Answer(f"no answer in {seconds} s")
+        return until(lambda: self.call(Server.answer, name), seconds) or Answer(NO_ANSWER)
 
     def ask(self, tokens: list[int]) -> Answer:
         self.add("plain", tokens)
@@ -183,11 +199,12 @@ class Pair:
         }  # fmt: skip
         return Engine(self.stack, defaults | flags)
 
-    def start(self, policy: str = "fail", lease: int = LEASE, **flags: Any) -> tuple[Engine, Engine]:
-        """Start the prefiller and the decoder. `policy` is for failed loads, and "fail" is vLLM's default."""
+    def start(self, lease: int = LEASE, **flags: Any) -> tuple[Engine, Engine]:
+        """Start the prefiller and the decoder."""
         os.environ["VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT"] = str(lease)
-        extra = {"kv_lease_duration": lease} if "nixl" in self.kind else {"mooncake_protocol": "tcp"}
-        both = {"kv_connector": CONNECTORS[self.kind], "kv_buffer_device": "cpu", "kv_load_failure_policy": policy}
+        limits = {"kv_lease_duration": lease, "push_registration_timeout": lease}
+        extra = limits if "nixl" in self.kind else {"mooncake_protocol": "tcp"}
+        both = {"kv_connector": CONNECTORS[self.kind], "kv_buffer_device": "cpu"}
         self.prefiller, self.decoder = (
             self.engine(
                 kv_transfer_config=both | {"engine_id": name, "kv_role": role, "kv_connector_extra_config": extra},
@@ -208,15 +225,18 @@ class Pair:
         params.pop("remote_prefill_cached_tokens", None)  # the decoder would report this number, and not its load
         return params
 
-    def to_decoder(self, name: str, tokens: list[int], params: Params | None = None, count: int = 6) -> None:
+    def for_decoder(self, name: str, params: Params | None) -> Params | None:
         """NixlConnector needs the prefiller's `params`. For the others, the proxy only names the prefiller."""
+        if self.kind == "nixl":
+            return params
         port = self.prefiller.port
-        named = {"do_remote_prefill": True, "do_remote_decode": False, "remote_engine_id": "prefiller"}
+        named = {"do_remote_prefill": True, "remote_engine_id": "prefiller", "transfer_id": name}
         if self.kind == "nixl-push":
-            named |= {"remote_host": "127.0.0.1", "remote_port": port, "tp_size": 1, "remote_request_id": name}
-        else:
-            named |= {"remote_bootstrap_addr": f"http://127.0.0.1:{port}"}
-        self.decoder.add(name, tokens, params if self.kind == "nixl" else named | {"transfer_id": name}, count)
+            return named | {"remote_host": "127.0.0.1", "remote_port": port, "tp_size": 1, "remote_request_id": name}
+        return named | {"remote_bootstrap_addr": f"http://127.0.0.1:{port}"}
+
+    def to_decoder(self, name: str, tokens: list[int], params: Params | None = None) -> None:
+        self.decoder.add(name, tokens, self.for_decoder(name, params))
 
     def ask(self, name: str, tokens: list[int]) -> Answer:
         self.to_decoder(name, tokens, self.prefill(name, tokens))
@@ -252,7 +272,10 @@ def say_if_wrong(pair: Pair, bug: str, right: list[int]) -> None:
     """Judge the request "a", and then its prompt from the decoder's prefix cache."""
     answer = pair.decoder.answer("a")
     is_wrong = answer.reason == "length" and answer.tokens != right
-    say(bug, is_wrong, f"{answer}; right: {right}; asked again: {pair.decoder.ask(prompt(1))}")
+    if answer.reason == NO_ANSWER:
+        say("the request gets no answer", True, f"within {WAIT} s; the decoder holds {pair.decoder.held()} blocks")
+    else:
+        say(bug, is_wrong, f"{answer}; right: {right}; asked again: {pair.decoder.ask(prompt(1))}")
 
 
 def queue_in_decoder(pair: Pair) -> None:
@@ -301,9 +324,121 @@ def stalled_prefiller(pair: Pair) -> None:
 
 
 @case
-def no_stall(pair: Pair) -> None:
-    """The control of the stalls: the request waits just as long."""
+def queued(pair: Pair) -> None:
+    """The request waits just as long, and neither engine stands still. For NixlConnector, this is a control."""
     stall(pair, None)
+
+
+@case
+def window_edge(pair: Pair) -> None:
+    """One layer has a sliding window. Nothing fails, but one length of prompt puts the window at a block's start."""
+    window = 8
+    layers = {"layer_types": ["sliding_attention", "full_attention"], "sliding_window": window}
+    plain = pair.engine(hf_overrides=layers, num_gpu_blocks_override=3 * BLOCKS)
+    pair.start(hf_overrides=layers, num_gpu_blocks_override=3 * BLOCKS)
+    plain.call(Server.held, seconds=START)
+    edge, wrong, errors = 3 * BLOCK + window - 1, {}, {}
+    for length in (edge - 1, edge, edge + 1):
+        prompts = [prompt(10 * length + number, length) for number in range(10)]
+        answers = [(pair.ask(f"{length}-{tokens[0]}", tokens), plain.ask(tokens)) for tokens in prompts]
+        wrong[length] = sum(answer.tokens != right.tokens for answer, right in answers)
+        errors[length] = round(max(abs((one.logprob or 0) - (right.logprob or 0)) for one, right in answers), 4)
+    what = f"wrong answers among 10, by length of prompt: {wrong}; largest error of a log-probability: {errors}"
+    say(
+        "a window at a block's start causes a wrong answer", wrong[edge] > 0 == wrong[edge - 1] == wrong[edge + 1], what
+    )
+
+
+@case
+def abort_in_prefill(pair: Pair) -> None:
+    """A client hangs up within the prefill. For a connector whose proxy asks both engines at once."""
+    prefiller, decoder = pair.start(max_num_batched_tokens=BLOCK)
+    pair.ask("first", prompt(1))
+    prefiller.call(Server.slow_down, 1)
+    pair.to_decoder("a", prompt(2))
+    pair.to_prefiller("a", prompt(2))
+    time.sleep(1.5)  # two of four steps
+    for engine in (prefiller, decoder):
+        engine.call(Server.abort, "a")
+    began, held = time.monotonic(), decoder.held(WAIT)
+    seconds = time.monotonic() - began
+    what = f"it holds {held} blocks {seconds:.0f} s after the abort; the time limits are {LEASE} s"
+    say("an aborted request stays in the decoder", seconds > LEASE / 2, what)
+
+
+@case
+def abort_before_decode(pair: Pair) -> None:
+    """A prefilled request is aborted before the decoder schedules it: at the engines' first contact, and later."""
+    prefiller, decoder = pair.start()
+    for number, name in enumerate(("first", "later")):
+        params = pair.for_decoder(name, pair.prefill(name, prompt(number)))
+        decoder.call(Server.add_and_abort, name, prompt(number), params)
+        began, _ = time.monotonic(), prefiller.held(WAIT)
+        seconds = time.monotonic() - began
+        what = f"the prefiller frees the blocks after {seconds:.1f} s; the lease is {LEASE} s"
+        say(f"a {name} abort does not reach the prefiller", seconds > 0.8 * LEASE, what)
+        pair.ask(f"after-{name}", prompt(10 + number))
+
+
+@case
+def stalled_transfer(pair: Pair) -> None:
+    """The decoder stands still for longer than the lease, while the prefiller writes to it."""
+    os.environ["UCX_TCP_SNDBUF"] = os.environ["UCX_TCP_RCVBUF"] = "8k"  # or the sockets would take all of this tiny KV
+    prefiller, decoder = pair.start()
+    right = decoder.right(prompt(1))
+    pair.ask("first", prompt(2))
+    pair.to_decoder("a", prompt(1))
+    time.sleep(1)
+    decoder.signal(signal.SIGSTOP)
+    pair.prefill("a", prompt(1))
+    prefiller.held(2 * LEASE)
+    pair.reuse_blocks()
+    decoder.signal(signal.SIGCONT)
+    say_if_wrong(pair, "a stalled transfer causes a wrong answer", right)
+
+
+@case
+def first_token_stops(pair: Pair) -> None:
+    """The answer's first token is a stop token. For a connector whose proxy asks both engines at once."""
+    prefiller, decoder = pair.start()
+    pair.ask("first", prompt(2))
+    token = decoder.right(prompt(1))[0]
+    for engine in (prefiller, decoder):
+        engine.call(Server.stop_at, token)
+    pair.to_decoder("a", prompt(1))
+    time.sleep(1)  # a long prefill
+    began, _ = time.monotonic(), pair.prefill("a", prompt(1))
+    answer = decoder.answer("a")
+    what = f"{answer} after {time.monotonic() - began + 1:.0f} s; without a transfer: {decoder.ask(prompt(1))}"
+    say("a stop at the first token fails the request", answer.reason != "stop", what)
+
+
+@case
+def late_write(pair: Pair) -> None:
+    """Mooncake gives up waiting for a write, and the write goes on when another request has the decoder's blocks.
+
+    The two processes stand still in turn, which holds up the bytes as a congested link would.
+    """
+    os.environ["MC_TRANSFER_TIMEOUT"] = "5"  # 30 by default
+    prefiller, decoder = pair.start(lease=WAIT)
+    other = prompt(3, 10 * BLOCK + 5)
+    right = decoder.right(other)
+    pair.ask("first", prompt(2))
+    pair.to_decoder("a", prompt(1))
+    time.sleep(1)
+    decoder.signal(signal.SIGSTOP)
+    pair.prefill("a", prompt(1))
+    time.sleep(9)
+    prefiller.signal(signal.SIGSTOP)
+    decoder.signal(signal.SIGCONT)
+    what = f"the first request: {decoder.answer('a')}"
+    decoder.call(Server.slow_down, 2)
+    decoder.add("other", other)
+    time.sleep(1)
+    prefiller.signal(signal.SIGCONT)
+    answer = decoder.answer("other")
+    is_wrong = answer.reason == "length" and answer.tokens != right
+    say("a late write causes another request's wrong answer", is_wrong, f"{answer}; right: {right}; {what}")
 
 
 def main() -> None:
