@@ -111,7 +111,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         help="known failures, which do not fail the run: a scenario's id or a property on each line",
     )  # fmt: skip
     run.add_argument("--profile", default="dev", choices=PROFILES, help="how long the machines search")
-    run.add_argument("--seconds", type=float, help="bound for all machines together")
+    run.add_argument("--seconds", type=float, help="how long the machines search, in place of the profile's runs")
+    run.add_argument("--seed", type=int, help="of the machines' first runs; default: 0, and a random one when nightly")
     run.add_argument("--machines", help="comma-separated, or none; default: all, and none with --scenario")
     run.add_argument(
         "--damage", metavar="KINDS",
@@ -123,10 +124,10 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         help="when the id of a finished request may come back; vLLM's server makes unique ids by default",
     )  # fmt: skip
     run.add_argument(
-        "--depth", type=int, default=1, choices=[1, 2], help="steps in flight (2: asynchronous scheduling)"
+        "--depth", type=int, choices=[1, 2], help="steps in flight (2: asynchronous scheduling); machines draw both"
     )
     run.add_argument(
-        "--windows", action="store_true", help="machines drive models with sliding windows or recurrent state"
+        "--windows", action="store_true", help="machines draw only models with sliding windows or recurrent state"
     )
     run.add_argument("--no-shrink", action="store_true", help="do not shorten findings: faster, but longer stories")
     add_outputs(run)
@@ -191,10 +192,10 @@ def _elsewhere(arguments: argparse.Namespace, argv: list[str]) -> int:
 
 
 def _properties(_arguments: argparse.Namespace) -> int:
-    from kvledger_conformance.properties import PROPERTIES
+    from kvledger_conformance.properties import PROPERTIES, remedy
 
     for name, sentence in PROPERTIES.items():
-        print(f"{name:28} {sentence}")
+        print(f"{name:28} {sentence}\n{'':28} Remedy: {remedy(name, {})}")
     return EXIT_HOLDS
 
 
@@ -202,10 +203,11 @@ def _scenarios(_arguments: argparse.Namespace) -> int:
     from kvledger_conformance.suite import loading
 
     loading.check_vllm()
-    from kvledger_conformance.suite.scenarios import SCENARIOS
+    from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS
 
-    for one in sorted(SCENARIOS, key=lambda one: one.id):
-        print(f"{one.id:34} {one.breaks:26} {one.name}")
+    for scenarios, kind in ((SCENARIOS, ""), (PAIR_SCENARIOS, "a pair: ")):
+        for one in sorted(scenarios, key=lambda one: one.id):
+            print(f"{one.id:34} {one.breaks:26} {kind}{one.name}")
     return EXIT_HOLDS
 
 
@@ -234,7 +236,7 @@ def _checked(arguments: argparse.Namespace, terminal: screen.Screen) -> tuple[Re
     from kvledger_conformance.suite import damage, known, machines, runner
 
     failures = known.read(arguments.known) if arguments.known else frozenset()
-    scenarios = _chosen_scenarios(arguments.scenario) if arguments.scenario else None
+    scenarios = _chosen_scenarios(arguments.scenario, pair=target.pair) if arguments.scenario else None
     wanted = "none" if scenarios and arguments.machines is None else arguments.machines
     chosen = _chosen("machine", wanted, tuple(machines.MACHINES))
     if arguments.damage is not None:
@@ -248,6 +250,7 @@ def _checked(arguments: argparse.Namespace, terminal: screen.Screen) -> tuple[Re
         chosen=chosen,
         reuse_ids=arguments.reuse_ids,
         seconds=arguments.seconds,
+        seed=arguments.seed,
         depth=arguments.depth,
         windows=arguments.windows,
         shrink=not arguments.no_shrink,
@@ -259,18 +262,22 @@ def _checked(arguments: argparse.Namespace, terminal: screen.Screen) -> tuple[Re
     return result, failures
 
 
-def _chosen_scenarios(options: list[str]) -> list["Scenario"]:
+def _chosen_scenarios(options: list[str], *, pair: bool) -> list["Scenario"]:
     from kvledger_conformance.suite import known
-    from kvledger_conformance.suite.scenarios import SCENARIOS
+    from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS
+
+    scenarios = PAIR_SCENARIOS if pair else SCENARIOS
 
     def names_of(one: "Scenario") -> set[str]:
         return {one.id, one.id.partition("/")[0]}
 
     wanted = {name.strip() for option in options for name in option.split(",")}
-    valid = {name for one in SCENARIOS for name in names_of(one)}
+    valid = {name for one in scenarios for name in names_of(one)}
     for name in sorted(wanted - valid):
-        raise UsageError(f"--scenario {name!r} is no id of a scenario, and no group", known.hint_for(name, valid))
-    return [one for one in SCENARIOS if names_of(one) & wanted]
+        raise UsageError(
+            f"--scenario {name!r} is no id of a scenario for this target, and no group", known.hint_for(name, valid)
+        )
+    return [one for one in scenarios if names_of(one) & wanted]
 
 
 def _write_files(result: Result, arguments: argparse.Namespace) -> None:
@@ -295,7 +302,7 @@ def _command(arguments: argparse.Namespace, release: str) -> str:
     """The call that repeats a run, without the options that only name files."""
     words = ["kvledger-conformance", "--target", arguments.target, "--vllm", release]
     defaults = parser().parse_args(["run"])
-    for name in ("extra", "profile", "seconds", "machines", "damage", "reuse_ids", "depth", "windows", "no_shrink"):
+    for name in "extra profile seconds seed machines damage reuse_ids depth windows no_shrink".split():  # noqa: SIM905
         value = getattr(arguments, name)
         if value != getattr(defaults, name):
             words += ["--" + name.replace("_", "-"), *([] if value is True else [str(value)])]
@@ -321,7 +328,7 @@ def _replay(arguments: argparse.Namespace) -> int:
         name = RENAMED_TARGETS[name]
     target = loading.target_for(name, arguments.extra or stored.get("extra"))
     from kvledger_conformance.engine import compat
-    from kvledger_conformance.properties import Impossible, SuiteError
+    from kvledger_conformance.properties import Impossible, SuiteError, remedy
     from kvledger_conformance.suite import damage, driver, verdicts
 
     target = dataclasses.replace(target, damages=tuple(damage.DAMAGES))  # the script says which damage happens
@@ -337,6 +344,8 @@ def _replay(arguments: argparse.Namespace) -> int:
     print("the script breaks nothing" if violation is None else violation.story)
     if violation is not None and target.excuses(violation):
         print(f"This is {verdicts.vllms_fault(violation)}.")
+    elif violation is not None:
+        print(f"Remedy: {remedy(violation.name, stored['shape'])}")
     return status(violation is None)
 
 

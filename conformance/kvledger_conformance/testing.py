@@ -15,11 +15,12 @@ from typing import Any
 from kvledger_conformance.properties import remedy, require
 from kvledger_conformance.suite import verdicts
 from kvledger_conformance.suite.known import names as known_names
-from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
+from kvledger_conformance.suite.proxy import Proxy
+from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS, Scenario
 from kvledger_conformance.suite.setup import Setup
 from kvledger_conformance.suite.targets import Target
 
-__all__ = ["Setup", "Target", "require", "scenario_tests", "target"]
+__all__ = ["Proxy", "Setup", "Target", "require", "scenario_tests", "target"]
 
 
 def target(connector: str, **fields: Any) -> Callable[[Callable[[Setup], dict[str, Any]]], Target]:
@@ -64,7 +65,7 @@ def scenario_tests(
         if verdict.why:
             pytest.skip(str(verdict))
 
-    return pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda one: one.name)(test)
+    return pytest.mark.parametrize("scenario", PAIR_SCENARIOS if of.pair else SCENARIOS, ids=lambda one: one.name)(test)
 
 
 def _told(verdict: verdicts.Verdict) -> str:

@@ -9,7 +9,8 @@ import pytest
 
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.suite import known, prose, runner, shrinking
-from kvledger_conformance.suite.scenarios import SCENARIOS, VERBS
+from kvledger_conformance.suite.pair import PairDriver
+from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS
 from kvledger_conformance.usage import UsageError
 from tests.conformance import strangers
 from tests.conformance.test_hazards import BY_ID
@@ -38,7 +39,7 @@ def test_ids_are_unique_and_have_a_group():
 
 
 def test_each_action_can_be_told_in_words():
-    assert prose.SENTENCES.keys() == VERBS.keys()
+    assert prose.SENTENCES.keys() == {name.removeprefix("do_") for name in dir(PairDriver) if name.startswith("do_")}
     assert all(prose.told(scenario.script).count(".") >= len(scenario.script) for scenario in SCENARIOS)
 
 
@@ -48,7 +49,8 @@ def test_no_scenario_names_an_internal_page():
 
 def test_the_scenarios_are_listed(capsys):
     assert cli.main(["scenarios"]) == cli.EXIT_HOLDS
-    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == sorted(BY_ID)
+    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+    assert listed == sorted(BY_ID) + sorted(one.id for one in PAIR_SCENARIOS)
 
 
 def test_ids_and_groups_choose_scenarios_and_no_machine(tmp_path, capsys):

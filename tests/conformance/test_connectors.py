@@ -23,7 +23,9 @@ from kvledger_conformance.usage import UsageError
 from tests.conformance.environments import LMCACHE_IMPORTS, python_with, variables_with
 
 ROOT = Path(__file__).resolve().parents[2]
-NAMES = sorted(SHIPPED.keys() - {"naive"})  # that one is the suite's own example
+NAMES = sorted(SHIPPED.keys() - {"naive", "files"})  # these are the suite's own examples
+PAIRS = ("kvledger-nixl", "mooncake-pair", "mooncake-pull", "nixl", "nixl-push")
+"""`test_pairs.py` has what these break."""
 BROKEN: dict[str, dict[str, str]] = {
     "example": {
         "computes-on-right-bytes": "all ranks write the same file",
@@ -80,6 +82,8 @@ def run_for(name, *arguments, folder):
 def shipped(name: str) -> targets.Target:
     if name in ("lmcache", "lmcache-v1") and RELEASE >= (0, 36):
         pytest.skip("LMCache 0.5.7 and older end this release's engine (T30)")
+    if name == "mooncake-pull" and RELEASE < (0, 36):
+        pytest.skip("vLLM has this connector from 0.36 on")
     try:
         found: targets.Target = pkgutil.resolve_name(SHIPPED[name])
     except UsageError as error:
@@ -92,11 +96,13 @@ def shipped(name: str) -> targets.Target:
 def test_the_control_holds(name):
     control = verdicts.control(shipped(name))
     assert control.verdict.holds, control.verdict
-    assert control.target.intercepts == (name not in ("simple-cpu", "multi"))  # their store is a tensor
+    assert control.target.intercepts == (
+        name not in ("simple-cpu", "multi", *PAIRS)
+    )  # these have no store of their own
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", BROKEN)
 def test_only_the_explained_properties_are_broken(name, tmp_path):
     options = ["--machines", "none", "--no-shrink", "--reuse-ids", "never", "--json", "result.json", "--log", "log"]
     said = run_for(name, "-m", "kvledger_conformance", "--target", name, *options, folder=tmp_path).stdout
@@ -107,7 +113,7 @@ def test_only_the_explained_properties_are_broken(name, tmp_path):
 
 
 def test_each_explanation_is_on_the_page_of_found_bugs():
-    assert sorted(BROKEN) == NAMES
+    assert sorted([*BROKEN, *PAIRS]) == NAMES
     ids = {one for broken in BROKEN.values() for why in broken.values() for one in re.findall(r"T\d+", why)}
     assert ids <= set(re.findall(r"^\| (T\d+) ", (ROOT / "conformance/upstream/README.md").read_text(), re.MULTILINE))
 

@@ -57,9 +57,7 @@ def test_a_connector_that_leaves_a_damaged_object_in_the_store_is_found(monkeypa
 @pytest.mark.long
 @pytest.mark.parametrize("kind", DAMAGES)
 def test_the_machine_finds_each_kind_without_checksums(kind):
-    violation = machines.run_machine(
-        machines.machine_for("damage", dataclasses.replace(UNCHECKED, damages=(kind,))), "ci"
-    )
+    violation = machines.Search("damage", dataclasses.replace(UNCHECKED, damages=(kind,))).first(40)
     assert violation is not None
     assert violation.name == PROPERTY
 

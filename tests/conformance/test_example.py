@@ -9,7 +9,7 @@ import pytest
 
 from kvledger_conformance.connectors import files
 from kvledger_conformance.engine import compat
-from kvledger_conformance.suite import driver, verdicts
+from kvledger_conformance.suite import driver, machines, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 
 pytestmark = pytest.mark.vllm_interface
@@ -69,6 +69,14 @@ def test_no_scenario_breaks_the_example(depth):
     wrong, holding = faults(depth, SCENARIOS)
     assert wrong == {}
     assert holding >= 120
+
+
+@pytest.mark.parametrize("name", ["stores", "loads", "faults", "resets", "everything", "hits"])
+def test_no_machine_breaks_the_example(name):
+    search = machines.Search(name, controlled(files.files))
+    violation = search.first(6)
+    assert violation is None, violation.story
+    assert search.tally.runs == 6
 
 
 @pytest.mark.parametrize("slip", SLIPS)

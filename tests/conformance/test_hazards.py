@@ -127,14 +127,14 @@ def test_a_bug_of_vllm_counts_against_a_connector_that_promises_to_guard_against
     assert broken(judged(guarding, "async/producer-stopped")) == "load-errors-complete"
 
 
-def test_neither_a_machine_nor_shrinking_turns_a_bug_of_vllm_into_a_finding():
+def test_neither_a_machine_nor_shrinking_turns_a_bug_of_vllm_into_a_finding(monkeypatch):
     target, scenario = verdicts.control(strangers.of(strangers.LoadsInItsStep)).target, BY_ID["fault/aborted-in-step"]
-    machine = machines.machine_for("loads", target)()
-    machine.build(scenario.shape)
-    for action in scenario.script:
-        machine.act(action["do"], **{name: value for name, value in action.items() if name != "do"})
-    machine.teardown()
-    (violation,) = machine.tally.of_vllm
+    actions = [(one["do"], {name: value for name, value in one.items() if name != "do"}) for one in scenario.script]
+    monkeypatch.setattr(machines.Machine, "shape", lambda *_: scenario.shape)
+    monkeypatch.setattr(machines.Machine, "actions", lambda *_: [*actions, ("read_back", {})])
+    search = machines.Search("loads", target)
+    assert search.run(0) is None
+    (violation,) = search.tally.of_vllm
     with pytest.raises(ValueError, match="does not break"):
         shrinking.shrink(target, scenario.shape, scenario.script, violation.name)
 

@@ -8,10 +8,12 @@ import pytest
 from conformance.refinement.targets import find
 from kvledger.protocol import RankLedger
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger_conformance.engine import compat
 from kvledger_conformance.properties import CONTRACT, PROPERTIES, Impossible
-from kvledger_conformance.suite import machines, targets
+from kvledger_conformance.suite import machines, shapes, targets
 from kvledger_conformance.suite.driver import replay
 from kvledger_conformance.suite.scenarios import SCENARIOS
+from kvledger_conformance.suite.shapes import Limits
 
 pytestmark = pytest.mark.starts_first
 
@@ -33,13 +35,12 @@ SCENARIO_RUNS = [
 ]
 MACHINE_RUNS = [
     *(
-        pytest.param(mode, name, depth, marks=pytest.mark.short if (mode, name) == ("kvledger", "everything") else ())
+        pytest.param(mode, name, marks=pytest.mark.short if (mode, name) == ("kvledger", "everything") else ())
         for mode in ("kvledger", "kvledger-direct")
-        for name in machines.MACHINES
-        for depth in (1, 2)
-        if name != "whole"  # test_whole.py
+        for name, machine in machines.MACHINES.items()
+        if machine.suits(targets.KVLEDGER) and name != "whole"  # test_whole.py
     ),
-    *(("kvledger-decode", name, 2) for name in ("stores", "everything")),
+    *(("kvledger-decode", name) for name in ("stores", "everything", "hits")),
 ]
 
 
@@ -79,33 +80,25 @@ def test_scenario_breaks_nothing_with_secret_file(scenario, tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mode", "name", "depth"), MACHINE_RUNS)
-def test_machine_finds_nothing(mode, name, depth):
-    machine = machines.machine_for(name, find(mode), shapes=machines.shapes_of(depth))
-    violation = machines.run_machine(machine, "dev", max_examples=8)
+@pytest.mark.parametrize(("mode", "name"), MACHINE_RUNS)
+def test_machine_finds_nothing(mode, name):
+    search = machines.Search(name, find(mode))
+    violation = search.first(16)
     assert violation is None, violation.story
-    assert machine.tally.runs >= 8
-    assert sum(machine.tally.actions.values()) >= 60
-    assert name != "damage" or machine.tally.seen["damaged object read"] >= 1
+    assert search.tally.runs == 16
+    assert search.tally.actions.total() >= 160
+    assert name != "damage" or search.tally.seen["damaged object read"] >= 1
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("mode", "name", "depth"),
-    [
-        ("kvledger", "stores", 2),
-        ("kvledger-direct", "loads", 1),
-        ("kvledger", "everything", 1),
-        ("kvledger-direct", "everything", 2),
-        ("kvledger-decode", "stores", 1),
-        ("kvledger-decode", "everything", 2),
-    ],
-)
-def test_machine_finds_nothing_with_sliding_windows(mode, name, depth):
-    machine = machines.machine_for(name, find(mode), shapes=machines.shapes_of(depth, windows=True))
-    violation = machines.run_machine(machine, "dev", max_examples=12)
+@pytest.mark.parametrize("name", ["stores", "everything"])
+@pytest.mark.parametrize("mode", DEPTHS)
+def test_machine_finds_nothing_with_sliding_windows(mode, name):
+    search = machines.Search(name, find(mode), Limits(windows=True))
+    violation = search.first(12, seed=100)
     assert violation is None, violation.story
-    assert {"preemption", "store"} <= set(machine.tally.seen)
+    assert {"preemption", "store", "window"} <= set(search.tally.seen)
+    assert "attention" not in search.tally.seen
 
 
 def test_blocks_that_are_released_with_the_first_slot_are_found(monkeypatch):
@@ -130,17 +123,19 @@ def test_machines_reach_what_they_are_for():
     """A run in which nothing happens proves nothing."""
     seen: set[str] = set()
     for name in ("stores", "loads", "late"):
-        machine = machines.machine_for(name, find("kvledger-direct"))
-        assert machines.run_machine(machine, "ci", max_examples=12) is None
-        seen |= set(machine.tally.seen)
-    assert {"preemption", "load", "id reused", "store"} <= seen
+        search = machines.Search(name, find("kvledger-direct"))
+        assert search.first(12) is None
+        seen |= set(search.tally.seen)
+    assert {"preemption", "load", "id reused", "store", "late copy", "depth 1", "depth 2", "2 rank(s)"} <= seen
 
 
-def test_two_steps_in_flight_are_what_they_claim():
+def test_two_steps_in_flight_are_what_they_claim(monkeypatch):
     """A request's block is written after core has given it back: the danger that depth brings is really there."""
-    machine = machines.machine_for("stores", find("kvledger"), shapes=machines.TWO_STEPS[-1:])
-    assert machines.run_machine(machine, "ci", max_examples=10) is None
-    assert {"written after it was freed", "preemption", "store"} <= set(machine.tally.seen)
+    producer = compat.Shape(num_blocks=12, depth=2, role="kv_producer")
+    monkeypatch.setattr(shapes, "draw_small", lambda *_, **__: producer)
+    search = machines.Search("stores", find("kvledger"))
+    assert search.first(10) is None
+    assert {"written after it was freed", "preemption", "store"} <= set(search.tally.seen)
 
 
 def test_scenarios_name_properties_that_exist():

@@ -20,16 +20,16 @@ from tests.formal.twins.shares_as_copies import put_back
 pytestmark = pytest.mark.long
 
 ATTENTION = 2
-"""The first seed whose batch draws plain attention, see `workloads.TURNS`."""
+"""The first seed whose run draws plain attention, see `workloads.TURNS`."""
 SHARES = [scenario for scenario in SCENARIOS if scenario.shape.heads == 1]
 
 
-def search(runs=None, seed=0, **options):
+def search(runs=15, seed=0, **options):
     """The first violation, and what the runs have seen. kvledger must start in every drawn engine."""
-    machine = machines.machine_for("whole", find("kvledger").with_options(**options))
-    violation = machines.run_machine(machine, "dev", seed=seed, max_examples=runs)
-    assert not machine.tally.left_out
-    return violation, machine.tally.seen
+    whole = machines.Search("whole", find("kvledger").with_options(**options))
+    violation = whole.first(runs, seed)
+    assert not whole.tally.left_out
+    return violation, whole.tally.seen
 
 
 def test_nothing_is_found():
@@ -62,7 +62,6 @@ def test_a_scenario_finds_such_a_share_too(scenario):
 
 def test_another_connector_gets_the_machine_without_the_models_that_it_cannot_serve(monkeypatch):
     monkeypatch.setattr(runner, "SCENARIOS", [])
-    monkeypatch.setitem(machines.PROFILES["dev"], "max_examples", 3 * ATTENTION + 1)
     said: list[str] = []
     result = runner.run(strangers.of(strangers.Blocking), "dev", chosen=("whole",), say=said.append, shrink=False)
     assert result.errors == []

@@ -4,7 +4,7 @@
 A save has two parts. One thread copies the blocks to host memory while they are pinned, and another one writes the files.
 So no block ever waits for the store, and no save has to be put off. Comments name the property that a rule keeps.
 
-It needs vLLM 0.32 or later, and a model with full attention and without a draft. It never deletes a file, and its lookups
+It needs vLLM 0.32 or later, and gets no model with several cache groups (`SupportsHMA`). It never deletes a file, and its lookups
 and loads have no time limit. `kvledger-conformance --target files` checks it.
 """
 
@@ -135,7 +135,7 @@ class FilesConnector(base.KVConnectorBase_V1):  # type: ignore[misc]
                 number, pinned = next(self._numbers), [self._pool.blocks[block] for _, block in blocks]
                 self._pool.touch(pinned)  # a preemption frees the request's blocks at once (blocks-held-during-dma)
                 self._pins[number], self._plan.saves[number] = (pinned, set(self._ranks)), blocks
-                progress.stored = first + len(blocks)
+                progress.stored = end
         plan, self._plan = self._plan, Plan()
         return plan
 
@@ -167,7 +167,9 @@ class FilesConnector(base.KVConnectorBase_V1):  # type: ignore[misc]
     def _blocks(self, request: Request, places: range) -> Blocks:
         # vLLM's own table: a copy would be wrong after a preemption (stored-bytes-right).
         (table,) = self._kv_cache_manager.get_block_ids(request.request_id)
-        return list(zip(self._keys(request, places), table[places.start :], strict=False))
+        pairs = zip(self._keys(request, places), table[places.start :], strict=False)
+        # In place of a block that has left a sliding window, the table has the null block (stored-bytes-right).
+        return [(key, block) for key, block in pairs if not self._pool.blocks[block].is_null]
 
     def _is_stored(self, key: str) -> bool:
         try:

@@ -16,19 +16,16 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from types import ModuleType
 from typing import Any
-from unittest import mock
 
 import torch
 import zmq
 import zmq.asyncio
 
 from kvledger_conformance.connectors import V1, needs
-from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.link.link import Link, LinkError
 from kvledger_conformance.link.mooncake import Network, TransferEngine
-from kvledger_conformance.suite.proxy import Proxy
-from kvledger_conformance.testing import Setup, target
+from kvledger_conformance.testing import Proxy, Setup, target
 
 needs.vllm((0, 32), "a pair with Mooncake")
 PUSH, PULL = f"{V1}.mooncake.mooncake_connector", f"{V1}.mooncake.mooncake_pull_connector"
@@ -82,7 +79,7 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
             settle()
         loops.run_timers()
 
-    _after_time_passes(setup, meet_time_limits)
+    setup.timers.append(meet_time_limits)
 
     engine_class = functools.partial(TransferEngine, network)
     if hasattr(connector, "_load_transfer_engine"):
@@ -98,19 +95,6 @@ def _replace_the_outside(setup: Setup, connector: ModuleType) -> None:
     httpx, server = connector.httpx, connector.MooncakeBootstrapServer(HOST, 0)
     client = functools.partial(httpx.AsyncClient, transport=_transport(httpx, server.app, setup.link))
     setup.patch(connector, "httpx", _Except(httpx, AsyncClient=client))
-
-
-def _after_time_passes(setup: Setup, react: Callable[[], None]) -> None:
-    """Time limits also end on an engine that takes no step, so no hook can look after them."""
-    let_time_pass = Engine.let_time_pass
-
-    def then_react(engine: Engine, seconds: float = 1.0) -> None:
-        let_time_pass(engine, seconds)
-        react()
-
-    patch = mock.patch.object(Engine, "let_time_pass", then_react)
-    patch.start()
-    setup.at_end(patch.stop)
 
 
 class _Except:

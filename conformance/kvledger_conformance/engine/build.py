@@ -19,19 +19,20 @@ def build_engine(
     clock: VirtualClock,
     connector_class: Any,
     config: Callable[..., Any],
+    side: str = "",
 ) -> Engine:
-    """An engine of class `kind`; `config` makes the vLLM configuration of a rank."""
+    """An engine of class `kind`; `config` makes the vLLM configuration of a rank. Its clients' names begin with `side`."""
     ranks: list[Rank] = []
     try:
         for index in range(shape.ranks):
-            world.building = f"rank{index}"
+            world.building = f"{side}rank{index}"
             with compat.as_rank(index, shape), compat.cpu_worker(), world.acting_as(world.building):
                 own, cache = config(rank=index), compat.make_cache_config(shape, index)
                 connector = connector_class(own, KVConnectorRole.WORKER, cache)
                 ranks.append(Rank.build(index, connector, own, shape, world))
                 world.streams[world.building] = ranks[-1].stream
-        world.building = "lookup"
-        with compat.as_rank(0, shape):
+        world.building = f"{side}lookup"
+        with compat.as_rank(0, shape), world.acting_as(world.building):
             scheduler = compat.make_scheduler(shape, config())
         _shake_hands(scheduler.connector, ranks, shape, world)
     except BaseException:
@@ -51,7 +52,7 @@ def _shake_hands(connector: Any, ranks: list[Rank], shape: compat.Shape, world: 
     """As vLLM does before the first step, give the scheduler's connector what each rank has to say of itself."""
     said: dict[tuple[int, int], Any] = {}
     for rank in ranks:
-        with compat.as_rank(rank.index, shape), world.acting_as(f"rank{rank.index}"):
+        with compat.as_rank(rank.index, shape), world.acting_as(rank.client):
             metadata = rank.connector.get_handshake_metadata()
         stage, place = shape.place_of(rank.index)
         if shape.context_ranks > 1:  # only then do the ranks that divide a prompt hold different KV

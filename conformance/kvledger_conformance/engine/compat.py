@@ -139,11 +139,14 @@ class Shape:
     letter_tokens: int = 0
     """Tokens that a letter of a script's prompt stands for; 0: a block. See `stretched`, also for the next field."""
     tail_padding: int = 0
+    prefill_engine: tuple[tuple[str, Any], ...] = ()
+    """Not empty: this engine is the decoder of a pair, and these are the fields in which its prefiller differs."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "layers", tuple(self.layers))  # a finding's file has lists
         object.__setattr__(self, "windows", tuple(self.windows))
         object.__setattr__(self, "settings", tuple(map(tuple, self.settings)))
+        object.__setattr__(self, "prefill_engine", tuple(map(tuple, self.prefill_engine)))
         if self.window_heads and max(1, self.window_heads // self.tp) != self.rank_heads:
             raise ValueError(
                 f"window_heads={self.window_heads} gives a rank another number of heads than heads={self.heads} does, "
@@ -162,16 +165,30 @@ class Shape:
         def scaled(tokens: int) -> int:
             return -(-tokens * letter // self.block_size)
 
+        def pool(blocks: int) -> int:
+            return 1 + (blocks - 1) * letter // block_size  # block 0 is never given out
+
         return dataclasses.replace(
             self,
             block_size=block_size,
-            num_blocks=1 + (self.num_blocks - 1) * letter // block_size,  # block 0 is never given out
+            num_blocks=pool(self.num_blocks),
+            prefill_engine=tuple((name, pool(n) if name == "num_blocks" else n) for name, n in self.prefill_engine),
             max_model_len=scaled(self.max_model_len),
             max_num_batched_tokens=scaled(self.max_num_batched_tokens),
             windows=tuple(window and scaled(window) for window in self.windows),
             letter_tokens=letter,
             tail_padding=letter - self.block_size,
         )
+
+    def paired(self) -> "Shape":
+        """This shape as the decoder of a pair. The model's KV heads must not depend on an engine's ranks."""
+        differences = tuple({"ranks": self.ranks, **dict(self.prefill_engine)}.items())
+        return dataclasses.replace(self, role="kv_consumer", heads=self.heads or 2, prefill_engine=differences)
+
+    @property
+    def prefiller(self) -> "Shape":
+        """The other engine of a decoder's pair."""
+        return dataclasses.replace(self, role="kv_producer", prefill_engine=(), **dict(self.prefill_engine))
 
     @property
     def dtype(self) -> torch.dtype:
@@ -300,7 +317,11 @@ def _base_config(shape: Shape) -> VllmConfig:
     """A vLLM configuration without devices or processes; slow to make, so made once per shape."""
     require(HAS_STATES or not (shape.latent or STATE in shape.windows), "state and MLA need vLLM 0.32 or later")
     torch.set_num_threads(1)
-    with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
+    # From 0.36 on, vLLM refuses a draft model on a CPU. That concerns its model runner, which the suite does not use.
+    any_model = mock.patch.object(
+        VllmConfig, "_get_standalone_cpu_model_runner_unsupported_features", lambda _: [], create=True
+    )
+    with tempfile.TemporaryDirectory(prefix="conformance-") as folder, any_model:
         Path(folder, "config.json").write_text(json.dumps(_model_file(shape)))
         draft = {"method": "eagle", "model": folder, "num_speculative_tokens": 1}
         config = EngineArgs(

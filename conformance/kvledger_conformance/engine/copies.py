@@ -67,7 +67,8 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
             value = args[place] if place < len(args) else named.get(argument.name)
             writes = argument.alias_info is not None and argument.alias_info.is_write
             for tensor in value if isinstance(value, (list, tuple)) else (value,):
-                client = _owner(world, tensor) if isinstance(tensor, torch.Tensor) and tensor.numel() else None
+                has_bytes = isinstance(tensor, torch.Tensor) and tensor.numel()
+                client = world.owner_of(tensor.data_ptr()) if has_bytes else None
                 if client is not None:
                     pieces = _segments(tensor, name if place == 0 else "", args)
                     found.setdefault(("copy_in" if writes else "copy_out", client), []).extend(pieces)
@@ -75,11 +76,6 @@ class Copies(TorchDispatchMode):  # type: ignore[misc]  # mypy does not follow t
             return None
         operation, client = min(found)
         return client, operation, found[operation, client]
-
-
-def _owner(world: World, tensor: torch.Tensor) -> str | None:
-    address = tensor.data_ptr()
-    return next((client for begin, size, client in world.memory if begin <= address < begin + size), None)
 
 
 def _segments(tensor: torch.Tensor, operation: str, args: Sequence[Any]) -> Segments:

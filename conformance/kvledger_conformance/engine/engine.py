@@ -23,9 +23,9 @@ from kvledger_conformance import stream
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.copies import Copies
 from kvledger_conformance.engine.dma import Dma
-from kvledger_conformance.engine.forward import Flight, Forward, context_of, works_of
+from kvledger_conformance.engine.forward import Flight, Forward, Suspect, context_of, works_of
 from kvledger_conformance.engine.memory import GARBAGE, Rank
-from kvledger_conformance.engine.vllm_bugs import KEEPS_FAILED_LOAD, VllmBugs
+from kvledger_conformance.engine.vllm_bugs import GOES_BACK_TO_NO_BLOCK, KEEPS_FAILED_LOAD, REPEATS_LAST_TOKEN, VllmBugs
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import WRONG_KV, SuiteError, Violation, require
 from kvledger_conformance.store.transfer import Transfer
@@ -89,6 +89,8 @@ class Engine:
     puts: list[Put] = field(default_factory=list)
     incarnation: dict[int, int] = field(default_factory=dict)
     found: list[Violation] = field(default_factory=list)
+    for_the_end: Violation | None = None
+    """A bug of vLLM that leaves no wrong bytes behind. The run goes on, and ends with it if nothing else breaks."""
     accepted: list[Request] = field(default_factory=list)
     past: frozenset[str] = frozenset()
     longest_call_s: float = math.inf
@@ -111,6 +113,10 @@ class Engine:
     """Steps whose results core has not seen, oldest first."""
     guesses: dict[int, dict[int, int]] = field(default_factory=dict)
     """Sampled tokens by request object and position, known to the ranks before core hears of them."""
+    drafted: dict[int, int] = field(default_factory=dict)
+    """For each cell of a draft layer, the one that stands for its prefix alone, without the next token."""
+    exact_drafts: bool = False
+    """Whether a loaded cell of a draft layer must also have the right next token."""
     writes_to_free: bool = False
     """Whether a forward wrote into a block that was free by then: only with two steps in flight."""
     aborting: list[str] = field(default_factory=list)
@@ -143,13 +149,19 @@ class Engine:
     heard_of_a_failed_load: bool = False
     shared_a_block: bool = False
     """Whether a block has had two references at a time."""
+    peer: "Engine | None" = None
+    """The other engine of a pair."""
+    timers: list[Callable[[], None]] = field(default_factory=list)
+    """Called when time has passed."""
+    step_s: float = 1.0
+    """Seconds that a step takes on the clock, unless the shape has `token_s`."""
 
     def __post_init__(self) -> None:
         self.dma = Dma(self)
         self.vllm_bugs = VllmBugs(self.incarnation)
-        self.world.on_begin = self._transfer_begins
-        self.world.on_commit = self._object_stored
-        self.world.on_read = self._blocks_read
+        self.world.on_begin.append(self._transfer_begins)
+        self.world.on_commit.append(self._object_stored)
+        self.world.on_read.append(self._blocks_read)
         self._watch_pool()
         self._watch_allocation()
         self._watch_admission()
@@ -162,7 +174,7 @@ class Engine:
         if was_shut:
             return
         for rank in self.ranks:
-            with self.world.acting_as(f"rank{rank.index}"):
+            with self.world.acting_as(rank.client):
                 rank.connector.shutdown()
         self.connector.shutdown()
 
@@ -266,12 +278,17 @@ class Engine:
         """Whether a copy out of blocks has taken so long that its connector no longer keeps the blocks for it."""
         return bool(self.clock.now >= copy.notes["begun"] + self.longest_copy_s)
 
+    def is_unwanted(self, send: Transfer) -> bool:
+        """Whether a send fills only blocks of requests that have ended, so that nobody will compute on its bytes."""
+        filled = send.partner.blocks.keys() if send.partner is not None else set()
+        return bool(filled) and self.peer is not None and not filled & self.peer.live_blocks()
+
     def _blocks_read(self, transfer: Transfer) -> None:
         transfer.notes["read"] = True
 
     def rank_of(self, client: str) -> int | None:
-        """Rank whose handle this is, if it is a rank's."""
-        return int(client[4:]) if client.startswith("rank") and client[4:].isdigit() else None
+        """Rank whose handle this is, if it is one of this engine's."""
+        return next((rank.index for rank in self.ranks if rank.client == client), None)
 
     def image(self, name: bytes, layer: int, head: int, weights: int) -> tuple[int, ...]:
         """What the block that this name stands for must hold; whatever is behind it does not matter."""
@@ -332,7 +349,7 @@ class Engine:
         """
         self.steps += 1
         self.dma.step_begins()
-        self.let_time_pass(0.0 if self.shape.token_s else 1.0)
+        self.let_time_pass(0.0 if self.shape.token_s else self.step_s)
         self.preemptions = self.preemptions_now()
         self.pace, self.lag = pace, lag
         before = self.flights[-1:]
@@ -353,6 +370,8 @@ class Engine:
         calls = [t for t in self.world.moving() if t.notes.get("blocks") and t.operation in ("put", "get")]
         if all(now < t.notes["begun"] + bound for t in calls):
             self.clock.now = now
+        for timer in self.timers:
+            timer()
 
     def _turn(self, fail_forward: bool) -> None:
         """As `EngineCore.step`."""
@@ -394,7 +413,7 @@ class Engine:
         self._after_schedule(output)
         self.check()
         lagging = self.lag.startswith(("worker", "rank")) and self.core is not None
-        metadata = compat.metadata_for(output, 2 if lagging else len(self.ranks))
+        metadata = [compat.metadata_for(output, 2 if lagging else len(self.ranks)) for _ in self.ranks]
         flight = Flight(
             output, metadata, works_of(output, self.scheduler.requests, self.tables_by_group()), fail_forward
         )
@@ -486,12 +505,14 @@ class Engine:
 
         with (
             compat.as_rank(rank.index, self.shape),
-            self.world.acting_as(f"rank{rank.index}"),
+            self.world.acting_as(rank.client),
             compat.cpu_worker(rank.stream),
             override_forward_context(context),
             ordered,
         ):
-            flight.untaken[rank.index] = rank.hooks.step(flight.output, flight.metadata, forward, before_collect)
+            flight.untaken[rank.index] = rank.hooks.step(
+                flight.output, flight.metadata[rank.index], forward, before_collect
+            )
             if self.pace == "poll":
                 self.world.pause(False)
                 self.rest()
@@ -501,7 +522,7 @@ class Engine:
             self._take_results(rank, flight)
 
     def _take_results(self, rank: Rank, flight: Flight) -> None:
-        with compat.as_rank(rank.index, self.shape), self.world.acting_as(f"rank{rank.index}"), stream.on(rank.stream):
+        with compat.as_rank(rank.index, self.shape), self.world.acting_as(rank.client), stream.on(rank.stream):
             transfers = flight.untaken.pop(rank.index)()
         flight.transfers[rank.index] = transfers
         self._note_load_reports(rank, transfers)
@@ -560,10 +581,20 @@ class Engine:
         told = invalid if getattr(flight.output, "has_sync_kv_loads", False) else set()
         for suspect in flight.suspects:
             if not suspect.blocks & told and self._is_delivered(suspect.request):
-                self.breach(*suspect.breach, self.vllm_bugs.behind(*suspect.cell))
+                self._blame(suspect, flight)
         self._note_failed_load(flight, told)
         for request_id in (transfers.finished_recving or ()) if transfers is not None else ():
             self.loads.pop(request_id, None)
+
+    def _blame(self, suspect: Suspect, flight: Flight) -> None:
+        """The null block holds nobody's KV, so a request reads it only if vLLM has moved the request back."""
+        request, is_null = suspect.request, suspect.blocks == {0}
+        if is_null and self.heard_of_a_failed_load:
+            self.breach(*suspect.breach, GOES_BACK_TO_NO_BLOCK)
+        elif is_null and flight.loaded[id(request)].stop > flight.start_of(request):
+            self.for_the_end = self.for_the_end or self._violation(*suspect.breach, REPEATS_LAST_TOKEN)
+        else:
+            self.breach(*suspect.breach, self.vllm_bugs.behind(*suspect.cell))
 
     def _note_failed_load(self, flight: Flight, told: set[int]) -> None:
         """From now on vLLM must keep requests away from the reported blocks, and from what was computed on them."""
@@ -610,13 +641,26 @@ class Engine:
 
     # -- requests ----------------------------------------------------------
 
-    def add(self, request_id: str, prompt: list[int], max_tokens: int, stop: int = 0, *, priority: int = 0) -> Request:
-        """A request arrives. `stop`: the token that would be its `stop`-th ends it, as an end-of-sequence does."""
-        require(request_id not in self.scheduler.requests, f"{request_id} is still known")
-        may = request_id not in self.requests or self._may_reuse(request_id)
-        require(may, f"the id {request_id} may not come back yet")
+    def add(
+        self,
+        request_id: str,
+        prompt: list[int],
+        max_tokens: int,
+        stop: int = 0,
+        *,
+        priority: int = 0,
+        transfer: dict[str, Any] | None = None,
+    ) -> Request:
+        """A request arrives. `stop`: the token that would be its `stop`-th ends it, as an end-of-sequence does.
+
+        `transfer` is its `kv_transfer_params`.
+        """
+        self.require_id(request_id)
         last = oracle.right_output(prompt, stop, self.weights)[-1:] if stop else []
-        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True, stop_token_ids=last)
+        extra = None if transfer is None else {"kv_transfer_params": transfer}
+        params = SamplingParams(
+            temperature=0, max_tokens=max_tokens, ignore_eos=True, stop_token_ids=last, extra_args=extra
+        )
         request = Request(request_id, prompt, params, None, priority=priority, block_hasher=self.hasher)
         if request_id in self.requests:
             self.ended.append((request_id, self.requests[request_id]))
@@ -626,12 +670,22 @@ class Engine:
         self.scheduler.add_request(request)
         return request
 
+    def require_id(self, request_id: str) -> None:
+        """Raise `Impossible` unless a new request may have this id now."""
+        require(request_id not in self.scheduler.requests, f"{request_id} is still known")
+        may = request_id not in self.requests or self._may_reuse(request_id)
+        require(may, f"the id {request_id} may not come back yet")
+
     def _may_reuse(self, request_id: str) -> bool:
         if any(request_id in flight.output.num_scheduled_tokens for flight in self.flights):
             return False
         if self.shape.reuse_ids == "later":
             return request_id not in self.scheduler.finished_req_ids
         return self.shape.reuse_ids == "at once"
+
+    def answered(self) -> int:
+        """The tokens that all requests have got."""
+        return sum(request.num_output_tokens for _, request in self.all_requests())
 
     def all_requests(self) -> list[tuple[str, Request]]:
         """Every request of this run, those whose id was used again included."""

@@ -28,6 +28,8 @@ class Host(Protocol):
     weights: int
     guesses: dict[int, dict[int, int]]
     attempts: dict[int, int]
+    drafted: dict[int, int]
+    exact_drafts: bool
     reading_back: bool
     incarnation: dict[int, int]
     dma: Dma
@@ -71,7 +73,8 @@ class Flight:
     """One step between schedule() and update_from_output()."""
 
     output: Any
-    metadata: Any
+    metadata: list[Any]
+    """By rank: each is a process with a copy of its own."""
     works: tuple[Work, ...]
     fail_forward: bool = False
     loaded: dict[int, range] = field(default_factory=dict)
@@ -87,6 +90,10 @@ class Flight:
     """By rank. Polls add to these results until the output leaves the rank."""
     transfers: dict[int, Any] = field(default_factory=dict)
     suspects: list[Suspect] = field(default_factory=list)
+
+    def start_of(self, request: Request) -> int:
+        """The first position that the step computes for a request."""
+        return next(work.start for work in self.works if work.request is request)
 
     def result(self, rank: Rank) -> Any:
         """What the rank's model runner answers."""
@@ -195,20 +202,27 @@ class Forward:
         return previous
 
     def _draft(self, flight: Flight, work: Work, tokens: tuple[int, ...], layer: int, head: int) -> None:
-        """A draft layer's cell includes the next token. Only loaded cells are checked: vLLM's own cache may have others."""
+        """A draft layer's cell includes the next token. Only loaded cells are checked: vLLM's own cache may have others.
+
+        A cell that was computed for the right prefix with another next token costs accepted drafts, and never an answer.
+        """
         shape, cells = self.engine.shape, self.rank.cells[layer, head]
         size, table = shape.block_size, work.tables[shape.group(layer)]
-        right = oracle.cells(tokens, layer, head, self.engine.weights)[1:]
+        prefixes = oracle.cells(tokens, layer, head, self.engine.weights)
+        right = prefixes[1:]
         first = work.start + 1 - (shape.window(layer) or len(tokens))
         loaded = flight.loaded[id(work.request)]
         for position in loaded if loaded.stop == work.start else ():  # else the load has failed
             block = table[position // size]
-            if position >= first and int(cells[block, shape.slot(position)]) != right[position]:
+            found = int(cells[block, shape.slot(position)])
+            is_harmless = not self.engine.exact_drafts and self.engine.drafted.get(found) == prefixes[position]
+            if position >= first and found != right[position] and not is_harmless:
                 breach = self._wrong_input(work, tokens, position // size, block, (layer, head))
                 flight.suspects.append(Suspect(breach, frozenset({block}), work.request))
                 break
         for position in range(work.start, work.stop):
             cells[table[position // size], shape.slot(position)] = right[position]
+            self.engine.drafted[right[position]] = prefixes[position]
 
     def _advance(self, place: tuple[int, int], table: tuple[int, ...], work: Work, tokens: tuple[int, ...]) -> int:
         """A state lies in the block of the last token that it has seen, and moves on into that of this step's last one."""
@@ -241,7 +255,8 @@ class Forward:
                 flight.suspects.append(
                     Suspect(breach, frozenset({block}), work.request, (block, int(cells[block, slot])))
                 )
-                return
+                if block:  # the null block may be vLLM's fault, and must not hide the connector's
+                    return
 
     def _wrong_input(
         self, work: Work, tokens: tuple[int, ...], index: int, block: int, place: tuple[int, int]

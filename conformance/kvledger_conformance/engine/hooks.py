@@ -71,6 +71,8 @@ class Hooks:
     """The hooks of one rank, up to vLLM 0.33."""
 
     polls = False
+    has_stalled = False
+    """Whether the last step is so long ago that vLLM polls no more before the next one."""
 
     def __init__(self, connector: Any) -> None:
         self._connector = connector
@@ -144,7 +146,9 @@ class RunnerHooks(Hooks):
             connector.on_kv_cache_ready()
 
     def step(self, output: Any, metadata: Any, forward: Action, before_collect: Action) -> Results:
-        self.poll()
+        if not self.has_stalled:
+            self.poll()
+        self.has_stalled = False
         self._connector.forward = forward
         self._connector.before_collect = before_collect
         output, take = copy(output), None

@@ -30,19 +30,21 @@ class Rank:
     stream: Stream = field(default_factory=Stream)
     layers: dict[str, Any] = field(default_factory=dict)
     """The model's layers, as a forward context has them."""
+    client: str = ""
+    """Its name in the world."""
 
     @classmethod
     def build(cls, index: int, connector: Any, config: Any, shape: compat.Shape, world: World) -> "Rank":
-        """Allocate the caches and hand them to the connector.
+        """Allocate the caches and hand them to the connector. The caller acts as this rank.
 
         As in vLLM, the layers of several cache groups lie on one another: a block belongs to one group at a time.
         """
-        places = shape.places_of(index)
+        places, client = shape.places_of(index), world.caller()
         size = (shape.num_blocks, shape.rank_heads, shape.slots, shape.cell_floats)
         memory = torch.full((1 + max(places.values(), default=0), *size), GARBAGE, dtype=torch.int64)
         parts = list(memory) if compat.ONE_ALLOCATION else [part.clone() for part in memory]
         whole = [memory] if compat.ONE_ALLOCATION else parts
-        world.memory += [(one.data_ptr(), one.nbytes, f"rank{index}") for one in whole if places]
+        world.memory += [(one.data_ptr(), one.nbytes, client) for one in whole if places]
         tensors = {shape.layers[x]: compat.layer_view(parts[at], state=shape.is_state(x)) for x, at in places.items()}
         drafts = {shape.layers[x] for x in places if shape.is_draft(x)}
         layers = {
@@ -55,7 +57,7 @@ class Rank:
             for layer, at in places.items()
             for i, head in enumerate(shape.heads_of(index, layer))
         }
-        return cls(index, connector, attach(connector, config, tensors), tensors, cells, layers=layers)
+        return cls(index, connector, attach(connector, config, tensors), tensors, cells, layers=layers, client=client)
 
     def blocks_at(self, segments: Sequence[Sequence[tuple[int, int]]]) -> set[int]:
         """Blocks whose cells these (address, size) pairs touch; empty for staging memory."""

@@ -14,6 +14,13 @@ KEEPS_FAILED_LOAD = (
 FREES_UNDER_A_STEP = (
     "for a kv_producer, vLLM's scheduler gives a block to a load while a step in flight still writes it"
 )
+GOES_BACK_TO_NO_BLOCK = (
+    "after a failed load, vLLM's scheduler goes back to tokens whose sliding window it has given no blocks"
+)
+REPEATS_LAST_TOKEN = (
+    "after a hit of a whole prompt, vLLM's scheduler computes its last token again, and has no block for the first token "
+    "of that token's sliding window"
+)
 
 
 class VllmBugs:

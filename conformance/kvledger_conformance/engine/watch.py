@@ -39,6 +39,8 @@ class _Threads:
         self.engines = 0
         self.shared: frozenset[str] | None = None
         """None before the first control."""
+        self.at_rest: dict[str, tuple[str, str]] | None = None
+        """Their run times when they last rested."""
         self._lock = threading.Lock()
         self._ignored: set[str] = set()
         self._watched: frozenset[str] = frozenset()
@@ -117,10 +119,13 @@ def settle(timeout_s: float = TIMEOUT_S, pause_s: float = PAUSE_S) -> None:
     last_rest = math.inf
     try:
         before = _look(own)
+        if before is not None and before == _threads.at_rest:
+            return  # no thread has run since the last rest, which is so after most steps
         while True:
             time.sleep(pause_s)
             after = _look(own)
             if after is not None and after == before:
+                _threads.at_rest = after
                 return
             if time.monotonic() > deadline:
                 raise TimeoutError(f"a thread of the connector was still running after {timeout_s:g} s")

@@ -12,6 +12,10 @@ COPIES = ("copy_in", "copy_out")
 """What a connector copies by itself: into KV blocks, and out of them."""
 COPY_OF = {"put": "copy_out", "get": "copy_in"}
 """The copy that belongs to a call of the store."""
+READS = ("put", "send")
+"""The calls that only read their memory."""
+PREFILL = "prefill-"
+"""How the names of a prefiller's clients begin. The other engine of a pair has the usual names."""
 FAULT_KINDS = ("code", "raise", "raise_after", "short", "long", "none", "late")
 
 Segments = list[tuple[int, int]]
@@ -104,6 +108,8 @@ class Transfer:
     thread: int = field(default_factory=threading.get_ident)
     late: bool = False
     late_s: int = 0
+    partner: "Transfer | None" = None
+    """Of a send: its other end, which waits at the gates for both."""
     notes: dict[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -132,5 +138,6 @@ class Transfer:
         self.late, self._plan = False, []
 
     def __str__(self) -> str:
-        state = PAUSES.get(self.at or "", " (it has timed out, but its bytes still move)" if self.late else "")
+        at = (self.partner or self).at
+        state = PAUSES.get(at or "", " (it has timed out, but its bytes still move)" if self.late else "")
         return f"{self.operation} #{self.serial} of {self.client}{state}"

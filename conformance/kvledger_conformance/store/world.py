@@ -45,9 +45,10 @@ class World:
     """The compute stream of each client that is a rank."""
     intercepted: set[str] = field(default_factory=set)
     """The operations of the connector's own store that its target lets the suite hold and fail."""
-    on_commit: Callable[[Transfer, str, bytes], None] = lambda _transfer, _key, _data: None
-    on_begin: Callable[[Transfer], None] = lambda _transfer: None
-    on_read: Callable[[Transfer], None] = lambda _transfer: None
+    on_commit: list[Callable[[Transfer, str, bytes], None]] = field(default_factory=list)
+    on_begin: list[Callable[[Transfer], None]] = field(default_factory=list)
+    on_read: list[Callable[[Transfer], None]] = field(default_factory=list)
+    """These three have a watcher for each engine."""
     plain_key: Callable[[str], str] = lambda key: key
     plain_bytes: Callable[[str, bytes], bytes] = lambda _key, data: data
     """Both let the suite look into an encrypted object; see `Setup.reveal`."""
@@ -91,6 +92,10 @@ class World:
     def caller(self) -> str:
         """The client for which this thread works."""
         return self._owners.get(threading.current_thread(), self._acting)
+
+    def owner_of(self, address: int) -> str | None:
+        """The client in whose KV memory an address lies."""
+        return next((client for begin, size, client in self.memory if begin <= address < begin + size), None)
 
     # -- control -----------------------------------------------------------
 
@@ -202,10 +207,11 @@ class World:
         self.tell(self.on_begin, transfer)
         return transfer
 
-    def tell(self, watcher: Callable[..., None], *arguments: Any) -> None:
-        """Call a watcher of the suite. The connector must not see its errors: they would look like the store's."""
+    def tell(self, watchers: Sequence[Callable[..., None]], *arguments: Any) -> None:
+        """Call the suite's watchers. The connector must not see their errors: they would look like the store's."""
         try:
-            watcher(*arguments)
+            for watcher in watchers:
+                watcher(*arguments)
         except Exception as error:  # noqa: BLE001 - the engine's next check raises it
             self.errors.append(error)
 

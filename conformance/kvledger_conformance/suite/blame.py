@@ -8,7 +8,7 @@ from kvledger_conformance.store.standin import MooncakeDistributedStore
 from kvledger_conformance.store.transfer import ScriptedError
 
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-TOOLS = ("/torch/", "/numpy/", "/safetensors/", "/hypothesis/")
+TOOLS = ("/torch/", "/numpy/", "/safetensors/")
 """Libraries that work for whoever calls them."""
 ON_BEHALF = (("copies.py", "run"), ("calls.py", "_answer"), ("calls.py", "call"), ("calls.py", "coroutine"))
 """Where the suite runs the connector's own operation, or raises the failure that its target names."""

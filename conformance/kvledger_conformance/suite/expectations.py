@@ -14,7 +14,7 @@ FIXED_TOKENS = 10
 """The fixed cost of a step that computes, as a number of tokens."""
 FIRST_IDLE_S, WAITED_IDLE_S, LONGEST_IDLE_S = 0.001, 0.25, 5.0
 """Steps that compute nothing take longer and longer, so that a script gets to the connector's time limits. They stay shorter
-while a request waits, because that wait is measured. `driver.IDLE_STEPS` of them outlast a quarantine of two minutes."""
+while a request waits, because that wait is measured. `verbs.IDLE_STEPS` of them outlast a quarantine of two minutes."""
 SAVE_STEPS = 4
 """Steps after a request's end within which its blocks must be in the store."""
 HEALTHY_WAIT_S = 0.5

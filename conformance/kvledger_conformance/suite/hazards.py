@@ -3,15 +3,16 @@
 from collections.abc import Callable
 
 from kvledger_conformance.engine.engine import Engine
-from kvledger_conformance.suite.driver import NO_CLOCK, Driver
+from kvledger_conformance.suite.pair import PairDriver
 from kvledger_conformance.suite.scenarios import Scenario
+from kvledger_conformance.suite.verbs import NO_CLOCK, Driver
 
 NO_MODEL = "only kvledger has a model to compare with"
 
 
 def _a_load_failed(engine: Engine) -> bool:
     """A store that loses its objects may still serve a load, if the lookup has pinned them."""
-    failed_calls = (t for t in engine.world.transfers if t.failed and t.operation in ("get", "copy_in"))
+    failed_calls = (t for t in engine.world.transfers if t.failed and t.operation in ("get", "copy_in", "receive"))
     return engine.heard_of_a_failed_load or any(failed_calls)
 
 
@@ -53,16 +54,19 @@ def missing(driver: Driver, scenario: Scenario) -> str:
     verbs = {action["do"] for action in scenario.script}
     preempts = verbs & {"preempt", "until_preempted"} or any(action.get("running") for action in scenario.script)
     failed = engine.heard_of_a_failed_load or any(transfer.failed for transfer in world.transfers)
+    requests = [request for one in driver.engines for _, request in one.all_requests()]
+    hindered = isinstance(driver, PairDriver) and driver.link.hindered_notices
     occurred, no_hazard = HAZARDS.get(scenario.endangers, (lambda _engine: True, ""))
     needs = (  # whether the scenario needs it, whether it happened, and else the reason
         (verbs & {"hold", "silent"}, world.reached, "no transfer or copy arrived where the suite delays it"),
         (verbs & {"fault", "lose"}, failed, "no call met the fault"),
         ("damage" in verbs, world.damage_was_read, "the damaged object was not read"),
-        (preempts, any(r.num_preemptions for _, r in engine.all_requests()), "no request was preempted"),
+        (preempts, any(request.num_preemptions for request in requests), "no request was preempted"),
         ("new_weights" in verbs, engine.weights, "the reset was refused"),
         ("wait" in verbs, engine.follows_clock, NO_CLOCK),
         ("crash" in verbs, engine.plain_objects, "a dead engine cannot read its objects back"),
         (scenario.shape.depth > 1, engine.late_forwards, "the target has late_forwards=False"),
-        (True, occurred(engine), no_hazard),
+        ("notices" in verbs, hindered, "the connector sent no notice that the suite could delay or lose"),
+        (True, any(map(occurred, driver.engines)), no_hazard),
     )
     return next((reason for needed, happened, reason in needs if needed and not happened), "")

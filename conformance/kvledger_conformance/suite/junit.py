@@ -1,11 +1,11 @@
-"""A run as JUnit XML: one test case for the control, for each scenario and for each search of a machine."""
+"""A run as JUnit XML: one test case for the control, for each scenario and for each machine."""
 
 import re
 from pathlib import Path
 from xml.etree import ElementTree
 
 from kvledger_conformance.suite import prose, report, verdicts
-from kvledger_conformance.suite.result import HOLDS, Finding, Result
+from kvledger_conformance.suite.result import HOLDS, Finding, Result, shortest
 
 NOT_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """A connector's error may contain any character."""
@@ -41,11 +41,9 @@ def _control(suite: ElementTree.Element, result: Result) -> None:
 
 def _machines(suite: ElementTree.Element, result: Result) -> None:
     for search in result.machines:
-        past = f", past {' and '.join(search['past'])}" if search["past"] else ""
-        case = _case(suite, "machines", search["machine"] + past)
-        for finding in result.findings:
-            if (finding.found_by, finding.past) == (f"machine: {search['machine']}", search["past"]):
-                _found(case, finding)
+        case = _case(suite, "machines", search["machine"])
+        for finding in shortest(f for f in result.findings if f.machine == search["machine"]).values():
+            _found(case, finding)
     for error in (error for error in result.errors if error.startswith("machine")):
         _mark(_case(suite, "machines", error.partition(":")[0]), "error", error)
 

@@ -5,7 +5,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite.scenarios import SCENARIOS
+from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS
 from kvledger_conformance.usage import UsageError
 
 MOST_BYTES = 1 << 20
@@ -13,7 +13,7 @@ MOST_BYTES = 1 << 20
 
 def names() -> set[str]:
     """What a known failure may name: a scenario by its id or its name, or a property."""
-    return {*PROPERTIES, *(one.id for one in SCENARIOS), *(one.name for one in SCENARIOS)}
+    return {*PROPERTIES, *(name for one in (*SCENARIOS, *PAIR_SCENARIOS) for name in (one.id, one.name))}
 
 
 def read(path: Path) -> frozenset[str]:

@@ -1,6 +1,7 @@
 """A script in plain sentences, for readers who do not know the suite's actions."""
 
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvledger_conformance.suite.damage import DAMAGES
@@ -11,6 +12,8 @@ CALLS = {
     "put": "put",
     "get": "get",
     "exists": "lookup",
+    "connect": "handshake",
+    "receive": "transfer to the decoder",
     "copy_in": "copy into a block",
     "copy_out": "copy out of a block",
 }
@@ -23,13 +26,17 @@ FAILURES = {
     "none": "answers None",
     "late": "times out while its bytes still move",
 }
+NOTICES = {"arrive": "arrive again", "wait": "are delayed", "lost": "are lost", "refused": "cannot be sent"}
 PACES = {"early": "transfers end early", "rush": "transfers start at once", "poll": "transfers end before a poll"}
 
 
 def _add(action: Action) -> str:
     tail = f"+{action['tail']}" if action["tail"] else ""
     when = " during the next step" if action.get("during") else ""
-    return f"Request {action['name']} arrives{when} (prompt {action['blocks']}{tail}, max_tokens={action['tokens']})"
+    stop = f", stops after {action['stop']}" if action.get("stop") else ""
+    return (
+        f"Request {action['name']} arrives{when} (prompt {action['blocks']}{tail}, max_tokens={action['tokens']}{stop})"
+    )
 
 
 def _step(action: Action) -> str:
@@ -82,8 +89,16 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
     "land": "The late bytes arrive",
     "silent": "The store answers no put",
     "go_on_failing": "The store goes on failing",
+    "reject": "The decoder's server refuses request {name}",
+    "delay": "The proxy holds back what it has for the {side}",
+    "stall": "The {side} stalls",
+    "resume": "The proxy and both engines go on",
+    "until_prefilled": "Steps until the prefiller has answered",
+    "until_held": "Steps until a call is paused",
+    "notices": lambda action: f"Notices between the engines {NOTICES[action['how']]}",
     "finish": "The engine runs to the end",
-    "read_back": "Each prompt is asked for again",
+    "read_back": "Then the suite asks for each prompt again, to read back what was stored",
+    "count_hits": "Then the suite asks for each request again with its answer, and counts what it loads",
     "recall": "Prompt {blocks} is asked for again",
     "recall_answers": "{calm} and {disturbed} are asked for again, with their answers",
     "calm": "The store works for five minutes",
@@ -91,10 +106,44 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
 }
 
 
+def traits(shape: dict[str, Any]) -> list[str]:
+    """In what a finding's engine differs from a plain one."""
+    ranks, windows = shape["ranks"], shape["windows"]
+    before = dict(shape.get("prefill_engine", ())).get("ranks", ranks)
+    facts = {
+        f"{ranks} ranks": ranks > 1 and before == ranks,
+        f"{before} rank(s) to {ranks}": before != ranks,
+        "asynchronous scheduling": shape["depth"] > 1,
+        "a sliding window": any(windows),
+        "recurrent state": 0 in windows,
+        "MLA": shape["latent"],
+        "a draft model": shape["draft"],
+        "priorities": shape["policy"] == "priority",
+        "no prefix cache": not shape["prefix_caching"],
+        "kv_load_failure_policy=fail": shape["load_failures"] == "fail",
+        "kv_producer": shape["role"] == "kv_producer",
+    }
+    return [name for name, true in facts.items() if true]
+
+
+def _with_steps_joined(script: list[Action]) -> Iterator[Action]:
+    """Plain steps in a row are one action."""
+    for is_plain, run in itertools.groupby(
+        script, lambda one: one["do"] in ("step", "steps") and one.get("pace") not in PACES
+    ):
+        actions = list(run)
+        if not is_plain:
+            yield from actions
+        elif count := sum(one.get("count", 1) for one in actions):
+            yield {"do": "step"} if count == 1 else {"do": "steps", "count": count}
+
+
 def told(script: list[Action]) -> str:
     """One sentence for each action. In a prompt, each letter stands for a block of tokens."""
     sentences = []
-    for action in script:
+    for action in _with_steps_joined(script):
         sentence = SENTENCES[action["do"]]
-        sentences.append(sentence.format(**action) if isinstance(sentence, str) else sentence(action))
+        text = sentence.format(**action) if isinstance(sentence, str) else sentence(action)
+        has_side = action.get("side") and action["side"] not in text
+        sentences.append(f"{text} (on the {action['side']})" if has_side else text)
     return " ".join(f"{sentence}." for sentence in sentences)

@@ -24,6 +24,8 @@ class Finding:
     """The id of the scenario that found it."""
     known: bool = False
     """Whether the user has listed it as a known failure."""
+    machine: str = ""
+    """The name of the machine that found it."""
 
 
 @dataclass

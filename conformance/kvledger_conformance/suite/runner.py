@@ -1,21 +1,25 @@
 """One run on one target: scenarios, then state machines; every violation told and kept, and one for each property shrunk."""
 
 import dataclasses
+import random
+import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.properties import PROPERTIES, WRONG_KV, Violation
 from kvledger_conformance.suite import hazards, machines, shrinking, targets, verdicts
-from kvledger_conformance.suite.driver import NO_MOONCAKE, driving
 from kvledger_conformance.suite.result import HOLDS, Finding, Result, shortest
-from kvledger_conformance.suite.scenarios import SCENARIOS, Scenario
+from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS, Scenario
+from kvledger_conformance.suite.shapes import Limits
+from kvledger_conformance.suite.verbs import NO_MOONCAKE
 
-FINDINGS_PER_MACHINE = 4
-NEED_MOONCAKE = ("late", "damage")
-"""Machines whose actions exist only on the simulated store."""
+ROUNDS = {"dev": 48, "ci": 144, "nightly": 2000}
+"""By profile. In a round, each machine makes one run; a slow or narrow one skips rounds."""
+MARKS = 20
+FINDINGS_OF_A_KIND = 8
 SHRINK_S = 15.0
 SCENARIO_SHRINK_S = 2.0
 """Scenarios are short already."""
@@ -34,30 +38,33 @@ def run(
     chosen: tuple[str, ...] = tuple(machines.MACHINES),
     reuse_ids: str = "at once",
     seconds: float | None = None,
-    depth: int = 1,
+    seed: int | None = None,
+    depth: int | None = None,
     windows: bool = False,
     shrink: bool = True,
     scenarios: Sequence[Scenario] | None = None,
     known: Collection[str] = (),
     progress: Progress = lambda _stage, _mark, _done, _total: None,
+    on_finding: Callable[[Finding], None] = lambda _finding: None,
 ) -> Result:
     """The control, the scenarios and the chosen machines against one target.
 
-    `seconds` bounds the machines together; `depth`: steps in
-    flight, for the machines and for scenarios that do not ask for more; `windows`: machines have models with sliding
-    windows; `shrink`: the shortest finding of each property is shortened; `known`: see `known.py`."""
-    begin = time.monotonic()
+    `seconds`: how long the machines search, together; `seed`: of their first round; `depth`: steps in flight, for the
+    machines and for scenarios that do not ask for more; `windows`: machines draw only models with sliding windows or
+    state; `shrink`: the shortest finding of each property is shortened; `known`: see `known.py`."""
+    begin, limits, depth = time.monotonic(), Limits(reuse_ids, depth, windows), depth or 1
     name = target.name + (f", {depth} steps in flight" if depth > 1 else "") + (", windows" if windows else "")
     result = Result(name, compat.VLLM_VERSION, profile, connector=target.name)
     control = verdicts.control(target)
     target, result.control, result.replaced = control.target, str(control.verdict), list(control.replaced)
-    of_one = _Run(target, profile, reuse_ids, depth, result, say, progress, known)
+    of_one = _Run(target, reuse_ids, depth, result, say, progress, known, on_finding)
     of_one.tell("control   store, forget, load", control.verdict)
     if control.verdict.violation is not None:
         of_one.keep(control.verdict.violation, "control", verdicts.CONTROL_PAST)
     if control.verdict.holds:
-        of_one.scenarios(SCENARIOS if scenarios is None else scenarios)
-        of_one.machines([m for m in chosen if _can_run(m, target)], machines.shapes_of(depth, windows=windows), seconds)
+        of_one.scenarios((PAIR_SCENARIOS if target.pair else SCENARIOS) if scenarios is None else scenarios)
+        searches = [machines.Search(name, target, limits) for name in chosen if machines.MACHINES[name].suits(target)]
+        of_one.search(searches, _seeds(profile, seed, seconds), seconds)
         if shrink:
             of_one.shorten()
     if not control.waits_for_forwards and any(map(_may_lack_an_event, shortest(result.findings).values())):
@@ -71,12 +78,16 @@ def run(
     return result
 
 
-def _can_run(machine: str, target: targets.Target) -> bool:
-    if machine == "damage" and not target.damages:
-        return False
-    if machine == "faults":
-        return target.uses_store or target.intercepts
-    return target.uses_store or machine not in NEED_MOONCAKE
+def _seeds(profile: str, first: int | None, seconds: float | None) -> range:
+    """One for each round of the machines. With `seconds`, the time ends the search instead."""
+    if first is None:
+        first = random.randrange(1 << 30) if profile == "nightly" else 0
+    return range(first, first + (ROUNDS[profile] if seconds is None else 1 << 30))
+
+
+def _kind(violation: Violation) -> tuple[str, str]:
+    """A violation without its numbers, which differ from run to run."""
+    return violation.name, re.sub(r"[\d\[\], ]+", " ", violation.what)
 
 
 def _may_lack_an_event(finding: Finding) -> bool:
@@ -100,13 +111,15 @@ def _why_not_checked(name: str, result: Result) -> str:
 @dataclass(frozen=True)
 class _Run:
     target: targets.Target
-    profile: str
     reuse_ids: str
     depth: int
     result: Result
     say: Say
     progress: Progress
     known: Collection[str]
+    on_finding: Callable[[Finding], None]
+    kinds: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """How often the machines have found each `_kind`."""
 
     def tell(self, what: str, verdict: verdicts.Verdict) -> None:
         self.say(f"{what}: {verdict}")
@@ -138,67 +151,77 @@ class _Run:
         facts = {"found_by": found_by, "property": violation.name, "why": verdicts.vllms_fault(violation)}
         self.result.vllm_bugs.append(facts | {"story": violation.story})
 
-    def machines(self, chosen: list[str], wanted: tuple[compat.Shape, ...], seconds: float | None) -> None:
-        shapes = tuple(shape for shape in wanted if chosen and self._starts(shape))
-        begin = time.monotonic()
-        for number, name in enumerate(chosen if shapes else ()):
-            left = None if seconds is None else (seconds - (time.monotonic() - begin)) / (len(chosen) - number)
-            before = len(self.result.findings)
-            try:
-                self._machine(name, shapes, left)
-                found = self.result.findings[before:]
+    def search(self, searches: list[machines.Search], seeds: range, seconds: float | None) -> None:
+        """The machines take turns, so each gets its share of the time. They go on after a finding."""
+        begin, spent = time.monotonic(), dict.fromkeys((search.name for search in searches), 0.0)
+        failed: set[str] = set()
+        marks = min(MARKS, len(seeds))
+        done, before = 0, len(self.result.findings)
+        for number, seed in enumerate(seeds if searches else (), 1):
+            for search in searches:
+                started = time.monotonic()
+                is_over = seconds is not None and started - begin > seconds and search.tally.runs
+                if (number - 1) % machines.MACHINES[search.name].every or search.name in failed or is_over:
+                    continue
+                try:
+                    self._machine(search, seed)
+                except Exception as error:  # noqa: BLE001 - `failed` says whose it is
+                    self.tell(f"machine   {search.name}, seed {seed}", verdicts.failed(error))
+                    failed.add(search.name)
+                spent[search.name] += time.monotonic() - started
+            share = max(number / len(seeds), 0 if seconds is None else (time.monotonic() - begin) / max(seconds, 1e-9))
+            while done < min(marks, int(share * marks)):
+                found, before, done = self.result.findings[before:], len(self.result.findings), done + 1
                 mark = "." if not found else "x" if all(finding.known for finding in found) else "F"
-            except Exception as error:  # noqa: BLE001 - `failed` says whose it is
-                verdict = verdicts.failed(error)
-                self.tell(f"machine   {name}", verdict)
-                mark = "E" if verdict.is_error else "s"
-            self.progress("machines", mark, number + 1, len(chosen))
+                self.progress("machines", mark, done, marks)
+            if share >= 1:
+                break
+        for search in searches:
+            self._note_search(search, spent[search.name])
 
-    def _starts(self, shape: compat.Shape) -> bool:
-        try:
-            with driving(self.target, shape):
-                return True
-        except Exception as error:  # noqa: BLE001
-            self.tell(f"machines  with {shape.ranks} rank(s) and {shape.num_blocks} blocks", verdicts.failed(error))
-            return False
-
-    def _machine(self, name: str, shapes: tuple[compat.Shape, ...], seconds: float | None) -> None:
+    def _machine(self, search: machines.Search, seed: int) -> None:
+        """One run. If it breaks a property, it is repeated once, to see what lies behind that property."""
         past: frozenset[str] = frozenset()
-        deadline = None if seconds is None else time.monotonic() + seconds
-        for _ in range(FINDINGS_PER_MACHINE):
-            machine = machines.machine_for(name, self.target, past=past, shapes=shapes, reuse_ids=self.reuse_ids)
-            begin = time.monotonic()
-            violation = machines.run_machine(machine, self.profile, deadline=deadline)
-            took, tally = time.monotonic() - begin, machine.tally
-            self.result.machines.append(
-                {
-                    "machine": name,
-                    "past": sorted(past),
-                    "runs": tally.runs,
-                    "actions": tally.actions.total(),
-                    "by_action": dict(sorted(tally.actions.items())),
-                    "refused": tally.impossible.total(),
-                    "seen": dict(tally.seen),
-                    "left_out": dict(tally.left_out),
-                    "seconds": round(took, 1),
-                    "broke": None if violation is None else violation.name,
-                }
-            )
-            effort = f"{tally.runs} runs, {tally.actions.total()} actions, {took:.1f} s"
-            self.say(f"machine   {name}: {effort}: {violation or 'nothing found'}")
-            for why, count in tally.left_out.items():
-                self.say(f"machine   {name}: {count} engine(s) left out: {why}")
-            for one in {one.vllm_bug: one for one in tally.of_vllm}.values():
-                self._note_vllms(one, f"machine {name}")
-            if violation is None:
-                return
-            self.keep(violation, f"machine: {name}", past)
-            if violation.name == "engine-alive":
-                return  # an engine that died has nothing behind it
+        while len(past) < 2 and (violation := search.run(seed, past)):
+            found_by = f"machine: {search.name}, seed {seed}" + "".join(f", past {name}" for name in past)
+            self.say(f"{found_by.replace(':', '  ', 1)}: {violation}")
+            self.kinds[kind := _kind(violation)] += 1
+            if self.kinds[kind] <= FINDINGS_OF_A_KIND:
+                self.keep(violation, found_by, past, machine=search.name)
+            if violation.name in ("engine-alive", "goes-idle"):
+                return  # such an engine has nothing behind it
             past |= {violation.name}
 
+    def _note_search(self, search: machines.Search, seconds: float) -> None:
+        name, tally = search.name, search.tally
+        broke = next((f.property for f in self.result.findings if f.machine == name), None)
+        self.result.machines.append(
+            {
+                "machine": name,
+                "runs": tally.runs,
+                "actions": tally.actions.total(),
+                "by_action": dict(sorted(tally.actions.items())),
+                "refused": tally.impossible.total(),
+                "seen": dict(tally.seen),
+                "left_out": dict(tally.left_out),
+                "seconds": round(seconds, 1),
+                "broke": broke,
+            }
+        )
+        self.say(f"machine   {name}: {tally.runs} runs, {tally.actions.total()} actions, {seconds:.1f} s")
+        for why, count in tally.left_out.items():
+            self.say(f"machine   {name}: {count} engine(s) left out: {why}")
+        for one in {one.vllm_bug: one for one in tally.of_vllm}.values():
+            self._note_vllms(one, f"machine {name}")
+
     def keep(
-        self, violation: Violation, found_by: str, past: frozenset[str], scenario: Scenario | None = None
+        self,
+        violation: Violation,
+        found_by: str,
+        past: frozenset[str],
+        scenario: Scenario | None = None,
+        *,
+        machine: str = "",
     ) -> Finding:
         """Note a finding."""
         names = (violation.name, *((scenario.id, scenario.name) if scenario else ()))
@@ -214,8 +237,10 @@ class _Run:
             timeline=violation.timeline,
             scenario=scenario.id if scenario else "",
             known=any(name in self.known for name in names),
+            machine=machine,
         )
         self.result.findings.append(finding)
+        self.on_finding(finding)
         return finding
 
     def shorten(self) -> None:
@@ -230,7 +255,9 @@ class _Run:
                     finding.property,
                     past=frozenset(finding.past),
                     budget_s=SCENARIO_SHRINK_S if finding.scenario else SHRINK_S,
+                    plain_engine=not finding.scenario,
                 )
+                finding.shape = dataclasses.asdict(found.shape)
                 finding.what, finding.story, finding.timeline = found.what, found.story, found.timeline
             except ValueError as error:
                 finding.story += f"\n  ({error})"

@@ -1,4 +1,5 @@
 """Scripts that are always run: public bug reports and known weaknesses, told as actions in `scenarios.txt`.
+Those for a pair of engines are in `pair_scenarios.txt`.
 
 Each names where it comes from and the property that a connector with that bug breaks. They are the fast part of a run
 on a strange connector; the state machines go on from there.
@@ -14,10 +15,9 @@ from typing import Any, get_origin
 
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite.driver import Driver, Script
+from kvledger_conformance.suite.pair import PairDriver
+from kvledger_conformance.suite.verbs import Driver, Script
 
-TOLD = Path(__file__).with_name("scenarios.txt")
-VERBS = {name.removeprefix("do_"): partial(do, None) for name, do in vars(Driver).items() if name.startswith("do_")}
 SMALL = {"add": {"tail": "1", "tokens": "2"}, "hold": {"call": "True"}}
 """What an action has unless it says otherwise."""
 
@@ -42,14 +42,14 @@ class Scenario:
         return self.hazard or self.breaks
 
 
-def parse(text: str, file: str) -> tuple[Scenario, ...]:
+def parse(text: str, file: str, driver: type[Driver] = Driver) -> tuple[Scenario, ...]:
     """The scenarios of a text in the form that the head of `scenarios.txt` gives; `file` names it in errors.
 
     Raises:
         ValueError: a key, verb, argument, property or snippet that does not exist, or a scenario that lacks something;
             with file, line and what there is.
     """
-    reader = _Reader()
+    reader = _Reader(driver)
     for number, line in enumerate([*text.splitlines(), ""], 1):
         try:
             reader.take(line.strip())
@@ -61,7 +61,9 @@ def parse(text: str, file: str) -> tuple[Scenario, ...]:
 class _Reader:
     """Takes the lines; an empty one ends a scenario or a snippet."""
 
-    def __init__(self) -> None:
+    def __init__(self, driver: type[Driver]) -> None:
+        methods = {**vars(Driver), **vars(driver)}
+        self._verbs = {name[3:]: partial(do, None) for name, do in methods.items() if name.startswith("do_")}
         self.scenarios: list[Scenario] = []
         self._snippets: dict[str, Script] = {}
         self._facts: dict[str, Any] = {}
@@ -77,7 +79,7 @@ class _Reader:
         elif word == "use":
             self._script += _known("snippet", rest, self._snippets)
         elif not word.startswith("#"):
-            arguments = _arguments(_known("verb", word, VERBS), rest.split(), SMALL.get(word, {}))
+            arguments = _arguments(_known("verb", word, self._verbs), rest.split(), SMALL.get(word, {}))
             self._script.append({"do": word, **arguments})
 
     def _fact(self, key: str, text: str) -> None:
@@ -148,4 +150,11 @@ KEYS: dict[str, Callable[[str], Any]] = {
     "past": lambda text: frozenset(map(_property, text.split(", "))),
     "shape": lambda text: Shape(**_arguments(Shape, text.split(), {})),
 }
-SCENARIOS = parse(TOLD.read_text(encoding="utf-8"), TOLD.name)
+
+
+def _told_in(file: str, driver: type[Driver]) -> tuple[Scenario, ...]:
+    return parse(Path(__file__).with_name(file).read_text(encoding="utf-8"), file, driver)
+
+
+SCENARIOS = _told_in("scenarios.txt", Driver)
+PAIR_SCENARIOS = _told_in("pair_scenarios.txt", PairDriver)

@@ -6,6 +6,7 @@ import inspect
 import os
 import tempfile
 import time
+import uuid
 from collections.abc import Callable
 from functools import cached_property
 from pathlib import Path
@@ -13,8 +14,10 @@ from typing import Any
 from unittest import mock
 
 from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.link.link import Link
 from kvledger_conformance.store import calls
 from kvledger_conformance.store.world import World
+from kvledger_conformance.suite.proxy import Proxy
 
 FAILED = calls.StoreFailedError("the suite lets this call of the store fail")
 
@@ -30,7 +33,10 @@ class _Time:
 
 
 class Setup:
-    """A target's `prepare` gets this before an engine is built. All of it is undone after the engine's shutdown."""
+    """A target's `prepare` gets this before an engine is built. All of it is undone after the engine's shutdown.
+
+    In a pair, the prefiller comes first. Its setup is the decoder's `peer`, and both have the same folder and link.
+    """
 
     def __init__(
         self,
@@ -39,27 +45,41 @@ class Setup:
         clock: Callable[[], float],
         stack: contextlib.ExitStack,
         world: World | None = None,
+        peer: "Setup | None" = None,
     ) -> None:
         self.shape = shape
         self.address = address
         """Of the simulated Mooncake master."""
         self.lose: Callable[[], object] | None = None
         """Set this to a function that empties your store. The suite calls it between a lookup and its load."""
-        self.follows_clock = False
-        self.replaced: list[str] = []
+        self.follows_clock: bool = peer is not None and peer.follows_clock
+        self.replaced: list[str] = [] if peer is None else peer.replaced
         """What `patch` has replaced. A result names it."""
         self._clock, self._stack, self._world = clock, stack, world or World()
+        self.peer = peer
+        self.engine_id = uuid.uuid4().hex[:8]
+        self.link: Link = Link(self._world) if peer is None else peer.link
+        """The network between the engines of a pair."""
+        self.proxy: Proxy = Proxy() if peer is None else peer.proxy
+        """Set this if the requests of a pair need other `kv_transfer_params` than NIXL's."""
+        self.timers: list[Callable[[], None]] = [] if peer is None else peer.timers
+        """Add a function here that shall run whenever the suite's clock has moved, such as one that wakes an event loop."""
+        self._intercepted: set[tuple[int, str]] = set() if peer is None else peer._intercepted  # noqa: SLF001
 
     @cached_property
     def folder(self) -> Path:
         """An empty folder."""
+        if self.peer is not None:
+            return self.peer.folder
         made = tempfile.TemporaryDirectory(prefix="conformance-", ignore_cleanup_errors=True)
         return Path(self._stack.enter_context(made))
 
     def patch(self, owner: Any, name: str, value: Any) -> None:
         """Replace an attribute of a module or class, for example a GPU kernel by torch."""
         self._stack.enter_context(mock.patch.object(owner, name, value))
-        self.replaced.append(f"{getattr(owner, '__name__', type(owner).__name__).rpartition('.')[2]}.{name}")
+        label = f"{getattr(owner, '__name__', type(owner).__name__).rpartition('.')[2]}.{name}"
+        if label not in self.replaced:
+            self.replaced.append(label)
 
     def intercept(self, owner: Any, name: str, operation: str, *, failure: Any = FAILED, per_key: bool = False) -> None:
         """Let the suite delay, hang and fail a call to your store: the function `name` of a class, a module or an object.
@@ -76,6 +96,9 @@ class Setup:
             raise ValueError(f"operation {operation!r} of {name} is unknown; use one of {', '.join(calls.OPERATIONS)}")
         if per_key and (isinstance(failure, BaseException) or callable(failure)):
             raise ValueError(f"failure={failure!r} of {name} is no entry of a list; give one, such as failure=False")
+        if (id(owner), name) in self._intercepted:  # by the other engine of a pair
+            return
+        self._intercepted.add((id(owner), name))
         of_class = inspect.isclass(owner)
         is_static = of_class and isinstance(inspect.getattr_static(owner, name), (staticmethod, classmethod))
         call = calls.StoreCall(self._world, operation, failure, per_key, is_method=of_class and not is_static)

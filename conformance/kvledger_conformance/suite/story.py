@@ -17,9 +17,9 @@ def changes(world: World, before: dict[int, str]) -> Iterator[str]:
     """A line for each transfer that has moved on since `states` gave `before`."""
     for transfer in world.transfers:
         state = _state(transfer)
-        if before.get(transfer.number) == state or transfer.client == "lookup":
+        if before.get(transfer.number) == state or transfer.client.endswith("lookup"):
             continue
-        is_own = transfer.operation in COPIES or transfer.operation in world.intercepted
+        is_own = transfer.operation in (*COPIES, "connect") or transfer.operation in world.intercepted
         if is_own and transfer.number not in before and not (transfer.in_call or transfer.fault):
             continue  # the connector's own copies and calls are many, and told only if they were held or have failed
         blocks = sorted(transfer.blocks)
@@ -38,8 +38,8 @@ def folded(lines: list[str]) -> list[str]:
 
 
 def _state(transfer: Any) -> str:
-    if transfer.at is not None:
-        return f"held {transfer.at}"
+    if (at := (transfer.partner or transfer).at) is not None:
+        return f"held {at}"
     if transfer.late:
         return "gave up, bytes still move"
     return "runs" if transfer.in_call else "is over"

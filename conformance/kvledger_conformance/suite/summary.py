@@ -37,9 +37,7 @@ def _new(result: Result) -> list[Finding]:
 
 def _heading(finding: Finding) -> str:
     place = f"scenario {finding.scenario}" if finding.scenario else finding.found_by.replace(":", "")
-    facts = [f"{finding.shape['ranks']} ranks"] if finding.shape["ranks"] > 1 else []
-    facts += ["asynchronous scheduling"] if finding.shape["depth"] > 1 else []
-    return f"--- {finding.property}: {', '.join([place, *facts])}"
+    return f"--- {finding.property}: {', '.join([place, *prose.traits(finding.shape)])}"
 
 
 def _in_brief(finding: Finding) -> list[str]:
@@ -61,13 +59,13 @@ def _remarks(result: Result, known: Collection[str]) -> list[str]:
     passing = {one[key] for one in result.scenarios if one["broke"] is None for key in ("id", "name")}
     if mended := sorted(passing.intersection(known)):
         remarks.append(f"These known failures hold now, so remove them from the file: {', '.join(mended)}.")
-    if _new(result):
+    if any(not finding.shape.get("prefill_engine") for finding in _new(result)):
         remarks.append(EXAMPLE)
     return remarks
 
 
 def _reuses_an_id(finding: Finding) -> bool:
-    names = [action["name"] for action in finding.script if action["do"] == "add"]
+    names = [action["name"] for action in finding.script if action["do"] in ("add", "follow")]
     return finding.shape["reuse_ids"] != "never" and len(set(names)) < len(names)
 
 

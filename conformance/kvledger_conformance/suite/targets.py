@@ -9,7 +9,6 @@ import json
 import math
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,7 +18,7 @@ from kvledger_conformance.engine.build import build_engine
 from kvledger_conformance.engine.engine import Engine, VirtualClock
 from kvledger_conformance.properties import Impossible, Violation
 from kvledger_conformance.store import master, standin
-from kvledger_conformance.store.transfer import COPIES
+from kvledger_conformance.store.transfer import COPIES, PREFILL
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite.damage import DAMAGES
 from kvledger_conformance.suite.setup import Setup
@@ -79,7 +78,8 @@ class Target:
     prompt_blocks: int = 1
     """Prompts and the pool are so many times as long. A connector that stores chunks names the blocks of one chunk."""
     guards_against_vllm: bool = False
-    """Whether the connector promises right KV in spite of vLLM's known bugs. These then count as its own."""
+    """Whether the connector promises right KV in spite of vLLM's known bugs. These then count as its own, and so
+    does a draft layer's KV for another next token, which vLLM's own connectors accept."""
     longest_copy_s: float = math.inf
     """Seconds on the suite's clock after which the connector gives up a copy out of blocks, and frees them. It must then
     throw away what it has copied."""
@@ -87,6 +87,10 @@ class Target:
     """Whether a thread of the connector copies KV out of blocks with torch. None: the control finds out."""
     intercepts: bool = False
     """Whether `prepare` calls `Setup.intercept`; the control finds out."""
+    pair: bool = False
+    """Whether the connector moves KV from a prefiller to a decoder. `prepare` then runs for each of them."""
+    longest_lease_s: float = 540.0
+    """Seconds on the suite's clock for which a prefiller may keep blocks that nobody asks for. vLLM's longest is 480."""
 
     def __post_init__(self) -> None:
         for name, value in (("block_size", self.block_size), ("prompt_blocks", self.prompt_blocks)):
@@ -99,6 +103,7 @@ class Target:
 
     def sized(self, shape: compat.Shape) -> compat.Shape:
         """A script's shape with this target's block size and length of prompts."""
+        shape = shape.paired() if self.pair else shape
         return shape.stretched(self.block_size or shape.block_size, self.prompt_blocks)
 
     def version(self) -> str:
@@ -118,48 +123,71 @@ def running(
 
     `store`: a world, for the stand-in to serve, or the address of a real Mooncake master. On a real store, time and
     transfers are real: nothing can be held or scripted, and what needs to see each transfer is not checked.
+    Of a pair, this is the decoder, and the prefiller is its `peer`.
     """
+    with set_up(target, shape, store, kind=kind) as (engine, _):
+        yield engine
+
+
+@contextlib.contextmanager
+def set_up(
+    target: Target, shape: compat.Shape, store: World | str, *, kind: type[Engine] = Engine
+) -> Iterator[tuple[Engine, Setup]]:
+    """As `running`, with the setup that the target has prepared."""
     clock, real, shape = VirtualClock(), isinstance(store, str), target.sized(shape)
     with contextlib.ExitStack() as stack:
         stack.enter_context(watch.engine_life())
         world, address = stack.enter_context(_serving(store))
-        setup = Setup(shape, address, time.monotonic if real else clock, stack, world)
-        if not real:  # a connector without an address must neither reach a real master nor start a store
-            setup.environment(MOONCAKE_MASTER=address)
-        prepared = target.prepare(setup)
-        # here: its module may say `from mooncake.store import ...`
-        connector_class = getattr(importlib.import_module(target.module), target.class_name)
-        stack.enter_context(target.around(time.monotonic if real else clock, address))
-        if not real:
-            stack.enter_context(copies.watched(world))
-            stack.enter_context(cuda.installed(world))
-        world.hook_thread = threading.get_ident() if target.hooks_wait else None
-        extra = {**prepared, **_with_folder({**target.extra(address), **target.options}, setup)}
-        extra.update(shape.settings)
-        config = functools.partial(
-            compat.make_config, shape, target.class_name, target.module, extra, engine_id=uuid.uuid4().hex[:8]
-        )
-        try:
-            engine = build_engine(kind, shape, world, clock, connector_class, config)
-        except Exception as error:
-            if shape.depth == 1 or isinstance(error, Impossible):
-                raise
-            raise Impossible(f"the connector refuses two steps in flight: {error}") from error
-        engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
-        engine.longest_call_s = target.longest_call_s or math.inf
-        engine.longest_copy_s = target.longest_copy_s
-        engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
-        order_is_known = not (shape.draft or shape.settings or shape.rank_heads > 1)
-        engine.plain_objects = bool(target.plain_objects) and order_is_known
-        engine.late_forwards = target.late_forwards is not False
-        if real:
-            engine.rest = lambda: None  # steps go on while transfers run
-        try:
-            yield engine
-        finally:
-            world.shut()
-            engine.shutdown()
-            target.close(engine)
+        engines: list[Engine] = []
+        setup = None
+        for side, own in ((PREFILL, shape.prefiller), ("", shape)) if target.pair else (("", shape),):
+            setup = Setup(own, address, time.monotonic if real else clock, stack, world, peer=setup)
+            if not real:  # a connector without an address must neither reach a real master nor start a store
+                setup.environment(MOONCAKE_MASTER=address)
+            extra = {**target.prepare(setup), **_with_folder({**target.extra(address), **target.options}, setup)}
+            # here: its module may say `from mooncake.store import ...`
+            connector_class = getattr(importlib.import_module(target.module), target.class_name)
+            stack.enter_context(target.around(time.monotonic if real else clock, address))
+            if not real and not engines:
+                stack.enter_context(copies.watched(world))
+                stack.enter_context(cuda.installed(world))
+            world.hook_thread = threading.get_ident() if target.hooks_wait else None
+            named = target.class_name, target.module, {**extra, **dict(own.settings)}
+            config = functools.partial(compat.make_config, own, *named, engine_id=setup.engine_id)
+            try:
+                engine = build_engine(kind, own, world, clock, connector_class, config, side)
+            except Exception as error:
+                if own.depth == 1 or isinstance(error, Impossible):
+                    raise
+                raise Impossible(f"the connector refuses two steps in flight: {error}") from error
+            stack.callback(_close, target, engine, setup)
+            _describe(engine, target, setup)
+            if real:
+                engine.rest = lambda: None  # steps go on while transfers run
+            if engines:
+                engine.peer, engines[0].peer = engines[0], engine
+            engines.append(engine)
+        yield engine, setup  # type: ignore[misc]  # the loop has run
+
+
+def _describe(engine: Engine, target: Target, setup: Setup) -> None:
+    """Tell an engine what its connector promises."""
+    shape = engine.shape
+    engine.refine, engine.lose, engine.replaced = target.refine, setup.lose, setup.replaced
+    engine.longest_call_s = target.longest_call_s or math.inf
+    engine.longest_copy_s, engine.timers = target.longest_copy_s, setup.timers
+    engine.follows_clock = setup.follows_clock or target.longest_call_s is not None
+    order_is_known = not (shape.draft or shape.settings or shape.rank_heads > 1)
+    engine.plain_objects = bool(target.plain_objects) and order_is_known
+    engine.exact_drafts = target.guards_against_vllm
+    engine.late_forwards = target.late_forwards is not False
+
+
+def _close(target: Target, engine: Engine, setup: Setup) -> None:
+    setup.link.shut()
+    engine.world.shut()
+    engine.shutdown()
+    target.close(engine)
 
 
 def _with_folder(value: Any, setup: Setup) -> Any:

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvledger_conformance.engine.engine import Engine
 from kvledger_conformance.properties import PROPERTIES, Violation
-from kvledger_conformance.store.transfer import Transfer
+from kvledger_conformance.store.transfer import PREFILL, Transfer
 
 Held = tuple[str, str, str, str, int]
 """What is so, of which row, for whom, by what, on which rank."""
@@ -19,6 +19,7 @@ class Watch:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._is_prefiller = engine.ranks[0].client.startswith(PREFILL)
         self._steps: list[dict[str, Any]] = []
         self._last: dict[int, str] = {}
         """The latest owner of each block."""
@@ -52,7 +53,7 @@ class Watch:
         """By transfers that are out, and by those that have come and gone since the last look."""
         for transfer in self._engine.world.transfers:
             out = transfer.in_call or transfer.late
-            if not out and transfer.notes.get("seen"):
+            if (not out and transfer.notes.get("seen")) or transfer.client.startswith(PREFILL) != self._is_prefiller:
                 continue
             transfer.notes["seen"] = True
             rank, by = self._engine.rank_of(transfer.client) or 0, f"{transfer.operation} #{transfer.serial}"
@@ -81,6 +82,6 @@ class Watch:
 def _does(transfer: Transfer) -> str:
     if transfer.at == "before":
         return "queued"
-    if transfer.operation in ("get", "copy_in"):
+    if transfer.operation in ("get", "copy_in", "receive"):
         return "writes"
     return "sends" if transfer.in_call and transfer.notes.get("read") else "reads"

@@ -7,10 +7,11 @@ from kvledger_conformance.engine import watch
 from kvledger_conformance.engine.compat import VLLM_VERSION, Shape
 from kvledger_conformance.properties import Impossible, SuiteError, Violation
 from kvledger_conformance.suite import blame, hazards
-from kvledger_conformance.suite.driver import Driver, Script, driving
+from kvledger_conformance.suite.driver import driving
 from kvledger_conformance.suite.result import HOLDS, NOT_CHECKED
 from kvledger_conformance.suite.scenarios import Scenario
 from kvledger_conformance.suite.targets import Target
+from kvledger_conformance.suite.verbs import Driver, Script
 
 CONTROL: Script = [
     {"do": "add", "name": "a", "blocks": "abc", "tail": 2, "tokens": 4},
@@ -62,7 +63,7 @@ def failed(error: Exception) -> Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Control:
-    """Store, forget, load. No property holds for a connector that brings no hit back."""
+    """Store, forget, load; or, in a pair, one handover. No property holds for a connector that brings no hit back."""
 
     target: Target
     """With what the control has learnt about it."""
@@ -79,7 +80,7 @@ def control(target: Target) -> Control:
         with driving(unknown, Shape(), CONTROL_PAST) as driver:
             verdict, engine = _bring_a_hit(driver), driver.engine
         watch.share_threads()
-        if verdict.holds and (engine.loaded.get("a") or _remembers(unknown)):
+        if verdict.holds and not target.pair and (engine.loaded.get("a") or _remembers(unknown)):
             verdict = Verdict(
                 why="the store is not empty when an engine starts; give each engine its own, as in {folder}"
             )
@@ -87,12 +88,13 @@ def control(target: Target) -> Control:
         return Control(target, failed(error))
     if not verdict.holds:
         return Control(target, verdict, tuple(engine.replaced))
+    has_stored = any(one.puts for one in driver.engines)
     seen = {
-        "plain_objects": bool(engine.puts) and not engine.odd_objects,
+        "plain_objects": bool(engine.puts) and not engine.odd_objects and not target.pair,
         "copies_out": any(transfer.operation == "copy_out" for transfer in engine.world.transfers),
     }
     learnt = {name: value if getattr(target, name) is None else getattr(target, name) for name, value in seen.items()}
-    learnt |= {"uses_store": target.uses_store and bool(engine.puts), "intercepts": bool(engine.world.intercepted)}
+    learnt |= {"uses_store": target.uses_store and has_stored, "intercepts": bool(engine.world.intercepted)}
     known = dataclasses.replace(target, **learnt)  # type: ignore[arg-type]
     return Control(known, verdict, tuple(engine.replaced), any(rank.stream.has_events for rank in engine.ranks))
 
@@ -106,7 +108,11 @@ def _remembers(target: Target) -> bool:
 
 def _bring_a_hit(driver: Driver) -> Verdict:
     try:
-        driver.run(CONTROL)
+        driver.run(CONTROL if driver.engine.peer is None else CONTROL[:2])
+        if not driver.engine.loaded:
+            raise driver.told(
+                Violation("store-is-used", "the decoder loads nothing of what the prefiller has computed")
+            )
     except Violation as violation:
         if violation.name == "store-is-used" and driver.recalled:
             return Verdict()  # a part of the prompt is enough here

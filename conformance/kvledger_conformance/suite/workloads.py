@@ -1,11 +1,13 @@
 """What the machine "whole" draws: an engine, and the requests of its clients."""
 
 import random
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from kvledger_conformance.engine import compat
 from kvledger_conformance.engine.engine import Engine
+from kvledger_conformance.store.transfer import PHASES
+from kvledger_conformance.suite.moves import Actions
+from kvledger_conformance.suite.verbs import Driver
 
 BLOCK = 16
 FAMILIES: dict[str, dict[str, Any]] = {
@@ -41,10 +43,9 @@ TURNS = (
     Models(_WINDOWS, (*_OWN_HEADS, *_COPIED_HEADS)),
     Models(_STATES, (*_OWN_HEADS, *_MLA, *_MLA)),  # with MLA as Kimi K3
 )
-"""The machine's batches take these in turn. A short search builds few engines, and chance alone would leave kinds out."""
+"""The machine's runs take these in turn. A short search builds few engines, and chance alone would leave kinds out."""
 FIRST_REQUESTS, LAST_REQUESTS = 24, 8
 HANG_STEPS = 32
-Action = tuple[str, dict[str, Any]]
 
 
 def draw_shape(
@@ -76,11 +77,8 @@ def draw_shape(
 
 def traits(shape: compat.Shape) -> list[str]:
     """What was drawn, for the tally."""
-    family = next(
-        name
-        for name, facts in FAMILIES.items()
-        if (facts.get("windows", ()), facts.get("unit", 0)) == (shape.windows, shape.unit)
-    )
+    family = "state" if compat.STATE in shape.windows else "window" if shape.windows else "attention"
+    family += " only" if shape.windows and all(shape.windows) else ", hits within a block" if shape.unit else ""
     settings = [name for name, _ in shape.settings] or ["default settings"]
     has_copies = shape.copies(0) > 1
     facts = {
@@ -94,17 +92,31 @@ def traits(shape: compat.Shape) -> list[str]:
     return [family, shape.policy, f"depth {shape.depth}", f"{shape.ranks} rank(s)", *settings, *true]
 
 
-def clients(draw: random.Random, engine: Engine, requests: int) -> Iterator[Action]:
+def clients(draw: random.Random, engine: Engine, requests: int) -> Actions:
     """Requests that overlap, so the engine stays busy. The caller performs each action before it asks for the next."""
     for _ in range(requests):
         if draw.random() < 0.6:
             yield "forget", {}
-        name = f"r{len(engine.all_requests())}"
+        name = f"c{len(engine.all_requests())}"
         answer = {"tokens": draw.choice((1, 2, 4, 8, BLOCK + 2)), "priority": draw.randrange(3)}
         yield "follow", {"name": name, **_prompt(draw, engine), **answer}
         yield "steps", {"count": draw.choice((0, 1, 2, 2, 3, 6))}
         if draw.random() < 0.1:
             yield "abort", {"name": draw.choice(list(engine.requests)[-3:]), "during": draw.random() < 0.5}
+
+
+def some_clients(draw: random.Random, run: Driver) -> Actions:
+    return clients(draw, run.engine, draw.randint(1, 6))
+
+
+def hang_under_load(draw: random.Random, run: Driver) -> Actions:
+    """Requests wait until a time limit ends their loads."""
+    where = {"rank": draw.randrange(run.engine.shape.ranks), "operation": "get"}
+    yield "hold", {**where, "phase": draw.choice(("before", *PHASES)), "call": True}
+    yield "forget", {}
+    yield from clients(draw, run.engine, 3)
+    yield "steps", {"count": HANG_STEPS}
+    yield "open", where
 
 
 def _prompt(draw: random.Random, engine: Engine) -> dict[str, Any]:

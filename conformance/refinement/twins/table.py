@@ -77,6 +77,6 @@ def _attempts(twin: Twin, target: targets.Target, *, machines_too: bool) -> Iter
         with twin.patch(), contextlib.suppress(Impossible):
             yield f"scenario: {scenario.name}", replay(target, scenario.shape, scenario.script)
     if machines_too:
-        for name in machines.MACHINES:
+        for name in (name for name, machine in machines.MACHINES.items() if machine.suits(target)):
             with twin.patch():
-                yield f"machine: {name}", machines.run_machine(machines.machine_for(name, target), "dev")
+                yield f"machine: {name}", machines.Search(name, target).first(15)

@@ -9,7 +9,11 @@ if unknown := set(sys.argv[1:]) - set(CASES):
     sys.exit(f"there is no case {', '.join(sorted(unknown))}; the cases are {', '.join(CASES)}")
 for name in sys.argv[1:] or CASES:
     outcome = measure(CASES[name])
-    verdict = "not confirmed" if not outcome.confirmed else "found" if outcome.found_by else "missed"
-    print(f"{name}: {verdict}; {len(outcome.alarms)} scenarios break with the fix", flush=True)
-    for line in (*(f"{broke}: {where}" for where, broke in outcome.found_by.items()), *outcome.errors):
-        print(f"    {line}", flush=True)
+    verdict = "not confirmed" if not outcome.confirmed else "found" if outcome.is_found else "missed"
+    print(f"{name}: {verdict} after {outcome.seconds:.0f} s")
+    for part, found, seconds in (
+        ("scenarios", outcome.by_scenario, outcome.scenarios_s),
+        ("machines", outcome.by_machine, outcome.machines_s),
+    ):
+        print(f"    {part}, {seconds:.0f} s: " + ("{by}: {property}: {what}".format(**found) if found else "nothing"))
+    print("".join(f"    {error}\n" for error in outcome.errors), end="", flush=True)

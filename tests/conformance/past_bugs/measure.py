@@ -15,21 +15,34 @@ TIMEOUT_S = 1200
 class Outcome:
     confirmed: bool
     """Whether the case's own check sees the bug before the fix, and not after it."""
-    found_by: dict[str, str]
-    """The scenarios that break a property with the bug, and nothing with the fix."""
-    alarms: dict[str, str]
-    """The scenarios that break a property with the fix, too."""
+    by_scenario: dict[str, str]
+    by_machine: dict[str, str]
+    """The first finding with the bug whose script breaks nothing with the fix; empty if there is none."""
+    scenarios_s: float
+    machines_s: float
+    """Until that finding, or to the end."""
     errors: list[str]
+
+    @property
+    def is_found(self):
+        return bool(self.by_scenario or self.by_machine)
+
+    @property
+    def seconds(self):
+        """Of a default run, in which the machines follow the scenarios."""
+        return self.scenarios_s + (0 if self.by_scenario else self.machines_s)
 
 
 def measure(case):
     sides = _run(case)
-    before, after = sides["bug"], sides["fixed"]
+    scenarios, machines = sides["scenarios"], sides["machines"]
     return Outcome(
-        confirmed=before["has_bug"] and not after["has_bug"],
-        found_by={name: broke for name, broke in before["broken"].items() if name not in after["broken"]},
-        alarms=after["broken"],
-        errors=before["errors"] + after["errors"],
+        confirmed=scenarios["has_bug"] and not sides["fixed_has_bug"],
+        by_scenario=scenarios["found"],
+        by_machine=machines["found"],
+        scenarios_s=scenarios["seconds"],
+        machines_s=machines["seconds"],
+        errors=scenarios["errors"] + machines["errors"],
     )
 
 

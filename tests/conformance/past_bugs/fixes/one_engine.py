@@ -118,7 +118,7 @@ def _state_is_ahead_of_the_hit(target):
         return tuple(engine.ranks[0].cells[1, 0][block].tolist())[:1] != right
 
 
-NEW_CASES = [
+CASES = [
     Case(
         id="vllm-47046",
         connector="OffloadingConnector",

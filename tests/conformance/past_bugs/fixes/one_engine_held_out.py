@@ -116,7 +116,7 @@ def _waiting_hit_prevents_a_reset(target):
         return not driver.engine.scheduler.reset_prefix_cache(reset_running_requests=True, reset_connector=True)
 
 
-NEW_CASES = [
+CASES = [
     Case(
         id="vllm-54288",
         connector="OffloadingConnector",

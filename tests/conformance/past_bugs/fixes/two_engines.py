@@ -165,7 +165,7 @@ def _partial_local_hit_gets_wrong_kv(target):
         return not decoded_right(pair, "longer")
 
 
-NEW_CASES = [
+CASES = [
     Case(
         id="vllm-18632",
         connector="NixlConnector",

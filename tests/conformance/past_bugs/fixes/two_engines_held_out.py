@@ -136,7 +136,7 @@ def _preempted_request_is_handed_over(target):
         return not any(handover.unsent["decoder"]["remote_block_ids"])
 
 
-NEW_CASES = [
+CASES = [
     Case(
         id="vllm-62282",
         connector="MooncakeConnector",

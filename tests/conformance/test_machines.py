@@ -1,0 +1,164 @@
+"""The machines: what they draw, their judge for lost hits, and how a run of them is told and repeated."""
+
+import dataclasses
+import json
+import random
+
+import pytest
+
+from kvledger_conformance import __main__ as cli
+from kvledger_conformance.connectors import files
+from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.suite import machines, prose, runner, shapes, shrinking, targets, verdicts
+from kvledger_conformance.suite.driver import driving, replay
+from tests.conformance import strangers
+
+pytestmark = pytest.mark.vllm_interface
+
+FIRST = [{"do": "add", "name": "first", "blocks": "uvwx", "tail": 1, "tokens": 1}, {"do": "finish"}]
+BUSY = [*FIRST, {"do": "add", "name": "a", "blocks": "abcd", "tail": 1, "tokens": 1}, {"do": "count_hits"}]
+CHUNKS = Shape(num_blocks=40, max_num_batched_tokens=8)
+
+
+def controlled(target, change=lambda _setup: None):
+    def prepare(setup):
+        change(setup)
+        return target.prepare(setup)
+
+    return verdicts.control(dataclasses.replace(target, prepare=prepare)).target
+
+
+def stores_only(is_stored):
+    """Changes the example so that it stores only the blocks for which `is_stored(request, place)` is true."""
+
+    def change(setup):
+        blocks = files.FilesConnector._blocks
+
+        def some(connector, request, places):
+            is_load = places == connector._requests[request.request_id].hit
+            found = zip(places, blocks(connector, request, places), strict=False)
+            return [block for place, block in found if is_load or is_stored(request, place)]
+
+        setup.patch(files.FilesConnector, "_blocks", some)
+
+    return change
+
+
+def in_the_first_chunk(request, _place):
+    return not request.num_computed_tokens or request.request_id == "first"
+
+
+def test_engines_are_drawn_unless_the_user_fixes_them():
+    def drawn(limits, field):
+        return {getattr(shapes.draw_small(random.Random(seed), limits, pair=False), field) for seed in range(100)}
+
+    for field in ("ranks", "depth", "num_blocks", "max_num_batched_tokens", "windows", "load_failures", "draft"):
+        assert len(drawn(shapes.Limits(), field)) > 1, field
+    assert drawn(shapes.Limits(depth=1), "depth") == {1}
+    assert () not in drawn(shapes.Limits(windows=True), "windows")
+
+
+def test_the_connector_is_reset_under_load():
+    heard = []
+
+    def note_resets(setup):
+        reset = files.FilesConnector.reset_cache
+        setup.patch(files.FilesConnector, "reset_cache", lambda self: heard.append(len(self._requests)) or reset(self))
+
+    assert machines.Search("resets", controlled(files.files, note_resets)).first(6) is None
+    assert any(heard)
+
+
+def test_a_busy_engine_that_stores_less_than_a_calm_one_is_found():
+    assert replay(controlled(files.files), CHUNKS, BUSY) is None
+    found = replay(controlled(files.files, stores_only(in_the_first_chunk)), CHUNKS, BUSY)
+    assert found.name == "store-is-used"
+    assert "a comes again with its answer and loads 8 tokens, but it loads 16" in found.what
+
+
+def test_the_machine_finds_that_loss_and_its_story_gets_short():
+    target = controlled(files.files, stores_only(in_the_first_chunk))
+    found = machines.Search("hits", target).first(20)
+    script, short = shrinking.shrink(target, found.shape, found.script, found.name, plain_engine=True)
+    assert len(script) <= 6 < len(found.script)
+    assert prose.traits(dataclasses.asdict(short.shape)) == []
+
+
+def test_a_connector_may_choose_to_store_little():
+    assert replay(controlled(files.files, stores_only(lambda _request, place: place < 2)), CHUNKS, BUSY) is None
+
+
+def test_a_store_without_room_is_not_judged():
+    def keeps_six_files(setup):
+        put, names = files.Store.put, []
+
+        def put_and_evict(store, key, rank, data):
+            put(store, key, rank, data)
+            names.append(f"{key}.{rank}")
+            for name in names[:-6] if setup.shape.max_num_batched_tokens == 8 else ():
+                (store.folder / name).unlink(missing_ok=True)
+
+        setup.patch(files.Store, "put", put_and_evict)
+
+    assert replay(controlled(files.files, keeps_six_files), CHUNKS, BUSY) is None
+
+
+def test_a_draft_layer_may_have_kv_for_another_next_token():
+    """vLLM's connectors serve such KV on purpose. It costs accepted drafts, and never an answer."""
+    script = [
+        {"do": "add", "name": "a", "blocks": "ab", "tail": 1, "tokens": 1},
+        {"do": "finish"},
+        {"do": "forget"},
+        {"do": "add", "name": "b", "blocks": "a", "tail": 1, "tokens": 1},
+    ]
+    target = controlled(files.files)
+    assert replay(target, Shape(draft=True), script) is None
+    strict = dataclasses.replace(target, guards_against_vllm=True)
+    assert replay(strict, Shape(draft=True), script).name == "load-errors-complete"
+
+
+def test_each_rank_has_its_own_copy_of_a_steps_metadata():
+    with driving(controlled(files.files), Shape(ranks=2)) as run:
+        launched = []
+        run.engine.launched = launched.append
+        run.run(FIRST)
+    first, second = launched[0].metadata
+    assert first == second
+    assert first is not second
+
+
+def test_a_short_story_still_has_the_read_back_that_found_it():
+    def stores_zeros(setup):
+        put = files.Store.put
+        setup.patch(files.Store, "put", lambda store, key, rank, data: put(store, key, rank, bytes(len(data))))
+
+    target = dataclasses.replace(controlled(files.files), prepare=lambda s: stores_zeros(s) or files.files.prepare(s))
+    script, found = shrinking.shrink(target, Shape(), FIRST, "stored-bytes-right")
+    assert "the suite asks for each prompt again" in prose.told(script)
+    assert found.what.startswith("first again")
+
+
+def test_a_seed_repeats_a_run_and_another_seed_does_not():
+    def story(seed):
+        found = machines.Search("stores", controlled(strangers.of(strangers.IgnoresPreemptions))).first(40, seed)
+        return found.shape, found.script
+
+    assert story(0) == story(0) != story(1000)
+
+
+def test_each_machine_runs_however_short_the_time_is():
+    result = runner.run(controlled(targets.OFFLOADING), "dev", scenarios=(), seconds=0.0, reuse_ids="never")
+    assert {one["machine"]: one["runs"] for one in result.machines} == dict.fromkeys(
+        ["stores", "loads", "resets", "everything", "hits", "whole"], 1
+    )
+
+
+def test_a_finding_of_a_machine_names_its_seed_and_replays(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner, "SCENARIOS", [])
+    monkeypatch.setitem(runner.ROUNDS, "dev", 2)
+    options = ["--machines", "stores", "--seed", "7", "--no-shrink", "--json", str(tmp_path / "result.json")]
+    assert cli.main(["--target", "naive", *options, "--scripts", str(tmp_path / "found")]) == cli.EXIT_BROKEN
+    result = json.loads((tmp_path / "result.json").read_text())
+    assert "--seed 7" in result["command"]
+    assert result["violations"][0]["found_by"] == "machine: stores, seed 7"
+    assert cli.main(["replay", str(min((tmp_path / "found").iterdir()))]) == cli.EXIT_BROKEN
