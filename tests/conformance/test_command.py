@@ -40,7 +40,7 @@ def test_ids_are_unique_and_have_a_group():
 
 def test_each_action_can_be_told_in_words():
     assert prose.SENTENCES.keys() == {name.removeprefix("do_") for name in dir(PairDriver) if name.startswith("do_")}
-    assert all(prose.told(scenario.script).count(".") >= len(scenario.script) for scenario in SCENARIOS)
+    assert all(prose.told([action]).endswith(".") for scenario in SCENARIOS for action in scenario.script)
 
 
 def test_no_scenario_names_an_internal_page():

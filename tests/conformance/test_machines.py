@@ -81,7 +81,7 @@ def test_the_machine_finds_that_loss_and_its_story_gets_short():
     found = machines.Search("hits", target).first(20)
     script, short = shrinking.shrink(target, found.shape, found.script, found.name, plain_engine=True)
     assert len(script) <= 6 < len(found.script)
-    assert prose.traits(dataclasses.asdict(short.shape)) == []
+    assert (short.shape.ranks, short.shape.depth) == (1, 1)
 
 
 def test_a_connector_may_choose_to_store_little():

@@ -72,7 +72,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def contents(folder: Path) -> dict[str, bytes]:
     """Modules below a folder, and the text that they read."""
-    files = [*folder.rglob("*.py"), folder / "suite" / "scenarios.txt"]
+    files = [*folder.rglob("*.py"), *folder.glob("suite/*scenarios.txt")]
     return {str(p.relative_to(folder)): p.read_bytes() for p in files}
 
 

@@ -50,14 +50,14 @@ def test_each_property_has_one_sentence_that_names_a_hook_of_vllm():
 
 def test_a_pair_has_its_own_remedy_where_it_differs():
     assert remedy(HELD, {}) == remedy(HELD, {"prefill_engine": False}) == REMEDIES[HELD]
-    assert remedy(HELD, {"prefill_engine": True}) == PAIR_REMEDIES[HELD]
-    assert remedy("bounded-retries", {"prefill_engine": True}) == REMEDIES["bounded-retries"]
+    assert remedy(HELD, {"prefill_engine": [["ranks", 1]]}) == PAIR_REMEDIES[HELD]
+    assert remedy("bounded-retries", {"prefill_engine": [["ranks", 1]]}) == REMEDIES["bounded-retries"]
 
 
 def test_each_output_has_the_remedy(tmp_path):
     result = result_of(strangers.ignores_preemptions, "preempt/slow-save")
     assert lacking(REMEDIES[HELD], result, tmp_path) == []
-    result.findings[0].shape["prefill_engine"] = True
+    result.findings[0].shape["prefill_engine"] = [["ranks", 1]]
     assert lacking(PAIR_REMEDIES[HELD], result, tmp_path) == []
 
 

@@ -32,7 +32,7 @@ LOADS = (moves.hit, moves.hold_loads, moves.release, moves.fail_loads, moves.evi
 FAULTS = (moves.fail_calls, moves.fail_loads)
 LATE = (moves.give_up, moves.pass_time)
 RESETS = (moves.reset, moves.new_weights, moves.hold_saves, moves.release)
-HANDOVERS = (moves.hold_link, moves.release, moves.delay, moves.resume, moves.abort)
+HANDOVERS = (moves.abort, moves.hold_link, moves.release, moves.delay, moves.resume)
 MISHAPS = (moves.fail_link, moves.hinder_notices, moves.outlast_leases, moves.reset)
 
 
@@ -48,8 +48,8 @@ class Machine:
     every: int = 1
     """It runs in one of so many rounds."""
 
-    def shape(self, draw: random.Random, target: Target, limits: Limits, seed: int) -> compat.Shape:
-        del seed
+    def shape(self, draw: random.Random, target: Target, limits: Limits, turn: int) -> compat.Shape:
+        del turn
         return shapes.draw_small(draw, limits, pair=target.pair)
 
     def actions(self, draw: random.Random, run: Driver) -> Actions:
@@ -64,7 +64,7 @@ class Machine:
         if is_shaken and run.target.longest_call_s is not None and run.engine.peer is None:
             yield "recover", {}
         if not run.engine.plain_objects and "stored-bytes-right" not in run.engine.past:
-            yield "read_back", {}
+            yield "read_back", {"brief": True}
 
     def _moves(self, draw: random.Random, run: Driver, count: int) -> Actions:
         chosen = [*self.own[:1], *(move for move in (*self.own[1:], *self.shared) if draw.random() < 0.5)]
@@ -78,8 +78,8 @@ class Machine:
 class Hits(Machine):
     """Nothing fails, and nobody gives up. `lost_hits.py` judges what was stored."""
 
-    def shape(self, draw: random.Random, target: Target, limits: Limits, seed: int) -> compat.Shape:
-        del seed
+    def shape(self, draw: random.Random, target: Target, limits: Limits, turn: int) -> compat.Shape:
+        del turn
         return shapes.draw_small(draw, limits, pair=target.pair, roomy=True)
 
     def actions(self, draw: random.Random, run: Driver) -> Actions:
@@ -95,8 +95,8 @@ class Whole(Machine):
     Clients come before the faults and after them. `expectations.py` checks their hits and waits.
     """
 
-    def shape(self, draw: random.Random, target: Target, limits: Limits, seed: int) -> compat.Shape:
-        return workloads.draw_shape(draw, target.variants, limits.reuse_ids, turn=seed // self.every)
+    def shape(self, draw: random.Random, target: Target, limits: Limits, turn: int) -> compat.Shape:
+        return workloads.draw_shape(draw, target.variants, limits.reuse_ids, turn=turn)
 
     def actions(self, draw: random.Random, run: Driver) -> Actions:
         for action, arguments in self._story(draw, run):
@@ -197,8 +197,9 @@ class Search:
         """A driver on the first drawn engine in which the connector starts."""
         with contextlib.ExitStack() as stack:
             run = None
-            for _ in range(DRAWS):
-                shape = MACHINES[self.name].shape(draw, self.target, self.limits, seed)
+            machine = MACHINES[self.name]
+            for attempt in range(DRAWS):
+                shape = machine.shape(draw, self.target, self.limits, seed // machine.every + attempt)
                 try:
                     run = stack.enter_context(driving(self.target, shape, past))
                     break

@@ -192,8 +192,11 @@ def _at_a_stage(
 
 
 def abort(draw: random.Random, run: Driver) -> Actions:
-    name, side = yield from _at_a_stage(draw, run, tuple(STAGES)[:-1])
-    yield "abort", {"name": name, "during": _chance(draw, 0.4), **(side if _chance(draw, 0.3) else {})}
+    """Of several requests, and more often at an early stage, where a connector has most to undo."""
+    for _ in range(draw.randint(1, 3)):
+        name, side = yield from _at_a_stage(draw, run, (*tuple(STAGES)[:4], *tuple(STAGES)[:-1]))
+        yield "abort", {"name": name, "during": _chance(draw, 0.3), **(side if _chance(draw, 0.25) else {})}
+        yield "steps", {"count": draw.randrange(3)}
 
 
 def abort_any(draw: random.Random, run: Driver) -> Actions:

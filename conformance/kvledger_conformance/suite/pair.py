@@ -246,13 +246,13 @@ class PairDriver(Driver):
         return [(e.computed.total(), len(e.scheduler.requests), sum(e.attempts.values())) for e in self.engines]
 
     def _only_time_can_help(self) -> None:
-        """That is right after a mishap, and for a request of which one engine has never heard."""
-        kept = self.prefiller.scheduler.requests.values()
-        is_unheard_of = any(
-            one.sent.get(PREFILLER) in kept if DECODER not in one.sent else PREFILLER not in one.sent
-            for one in self.proxy.all
+        """That is right after a mishap, and for a request of which one engine has never heard. Others may wait behind it."""
+        kept = [one for one in self.proxy.all if one.sent.get(PREFILLER) in self.prefiller.scheduler.requests.values()]
+        is_stranded = any(one.was_prefilled and DECODER in one.sent and not one.is_awaited for one in kept)
+        is_unheard_of = any(DECODER not in one.sent for one in kept) or any(
+            PREFILLER not in one.sent and DECODER in one.sent for one in self.proxy.all
         )
-        if not self.had_a_mishap and not is_unheard_of:
+        if not self.had_a_mishap and (is_stranded or not is_unheard_of):
             what = f"nothing has failed, and yet {self._what_is_left()}; only a time limit can end this"
             self.engine.breach("goes-idle", what)
         require(self.engine.follows_clock, f"it may be right to wait for a time limit, and {NO_CLOCK}")
@@ -281,8 +281,9 @@ class PairDriver(Driver):
                 what = f"the prefiller has computed {len(one.prompt)} tokens of {one.name}, and the decoder gets {work.start}"
                 self.engine.breach("store-is-used", what)
 
-    def do_read_back(self) -> None:
+    def do_read_back(self, brief: bool = False) -> None:
         """Each prompt comes again, and meets what the run has left in vLLM's caches. With a store, it comes once more without."""
+        del brief  # all prompts come at once
         self.do_finish()
         prompts = {tuple(one.prompt): one.name for one in self.proxy.all}
         for forgets in (False, True) if self.target.uses_store or self.target.intercepts else (False,):

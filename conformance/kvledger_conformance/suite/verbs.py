@@ -545,10 +545,11 @@ class Driver:
             return
         self._check_idle()
 
-    def do_read_back(self) -> None:
+    def do_read_back(self, brief: bool = False) -> None:
         """Each request comes again, with and without its answer, and the local cache has forgotten it.
 
         What the connector then loads must be right. So the suite judges a store whose keys and objects it does not know.
+        With `brief`, a text is left out if another one begins with it.
         """
         self.do_finish()
         engine, texts = self.engine, {}
@@ -559,8 +560,8 @@ class Driver:
         engine.reading_back = True
         ordered = sorted(text for text in texts if len(text) > engine.shape.block_size)
         for tokens, following in itertools.zip_longest(ordered, ordered[1:], fillvalue=()):
-            if following[: len(tokens) - 1] == tokens[:-1] and not engine.shape.windows:
-                continue  # the next text loads all that this one would
+            if brief and following[: len(tokens) - 1] == tokens[:-1] and not engine.shape.windows:
+                continue
             if engine.busy or not engine.pool.get_num_free_blocks():
                 break  # this run looks past goes-idle
             self.do_forget()
@@ -636,8 +637,13 @@ class Driver:
         """Whatever has happened: some time after the store works again, a new prompt is stored and comes back."""
         require(not self.dead, "the engine is dead")
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
-        require(not self.engine.shape.windows, "pools this small have no room to store all groups")
-        require(not self.engine.shape.draft, "with a draft model, a hit leaves out the prompt's end")
+        shape = self.engine.shape
+        require(not shape.windows, "pools this small have no room to store all groups")
+        spare = (shape.num_blocks - 1) * shape.block_size - shape.max_model_len
+        require(
+            spare >= len(AFTERWARDS) * shape.letter, "pins would leave no room for a request of the greatest length"
+        )
+        require(not shape.draft, "with a draft model, a hit leaves out the prompt's end")
         self.do_calm()
         self.do_add(f"new {len(self.script)}", AFTERWARDS, tail=1, tokens=1)
         self.do_steps(MOST_STEPS)

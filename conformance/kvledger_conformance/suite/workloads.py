@@ -45,7 +45,7 @@ TURNS = (
 )
 """The machine's runs take these in turn. A short search builds few engines, and chance alone would leave kinds out."""
 FIRST_REQUESTS, LAST_REQUESTS = 24, 8
-HANG_STEPS = 32
+HANG_STEPS = 40
 
 
 def draw_shape(
@@ -110,9 +110,12 @@ def some_clients(draw: random.Random, run: Driver) -> Actions:
 
 
 def hang_under_load(draw: random.Random, run: Driver) -> Actions:
-    """Requests wait until a time limit ends their loads."""
-    where = {"rank": draw.randrange(run.engine.shape.ranks), "operation": "get"}
-    yield "hold", {**where, "phase": draw.choice(("before", *PHASES)), "call": True}
+    """Requests wait until a time limit ends their loads. Only rank 0 loads in every model, so mostly that one hangs."""
+    rank, phase = draw.choice(
+        ((0, "before"), (0, "before"), (draw.randrange(run.engine.shape.ranks), draw.choice(PHASES)))
+    )
+    where = {"rank": rank, "operation": "get"}
+    yield "hold", {**where, "phase": phase, "call": True}
     yield "forget", {}
     yield from clients(draw, run.engine, 3)
     yield "steps", {"count": HANG_STEPS}
