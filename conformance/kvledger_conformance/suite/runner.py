@@ -16,7 +16,7 @@ from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS, SCENARIOS, Scen
 from kvledger_conformance.suite.shapes import Limits
 from kvledger_conformance.suite.verbs import NO_MOONCAKE
 
-ROUNDS = {"dev": 48, "ci": 144, "nightly": 2000}
+ROUNDS = {"dev": 48, "ci": 200, "nightly": 2000}
 """By profile. In a round, each machine makes one run; a slow or narrow one skips rounds."""
 MARKS = 20
 FINDINGS_OF_A_KIND = 8
