@@ -206,6 +206,11 @@ def abort_any(draw: random.Random, run: Driver) -> Actions:
 
 def preempt(draw: random.Random, run: Driver, *, calmly: bool = False) -> Actions:
     """vLLM preempts the newest request. Then its blocks may be forgotten, and it may be aborted or preempted again."""
+    if _chance(draw, 0.4):  # only an older request can push out one that needs no further block
+        if run.engine.peer is None:
+            yield "add", {"name": _new_name(draw, run), "blocks": "", "tail": 2, "tokens": 20}
+        else:
+            yield from (("add_directly", {"side": side, "tokens": 20}) for side in (PREFILLER, DECODER))
     name, side = yield from _at_a_stage(draw, run, tuple(STAGES)[3:-1])
     for _ in range(draw.choice((1, 1, 2))):
         yield "preempt", side
@@ -250,6 +255,22 @@ def hold_loads(draw: random.Random, run: Driver) -> Actions:
     phase = draw.choice(("before", "before", "after") if operation != "get" else PHASES)
     yield "hold", {"rank": _rank(draw, run), "operation": operation, "phase": phase, "call": True, **_side(draw, run)}
     yield from hit(draw, run)
+
+
+def hold_lookups(draw: random.Random, run: Driver) -> Actions:
+    """A client may give up while its lookup waits, and try again."""
+    if "exists" not in run.world.intercepted:
+        return
+    yield "hold", {"rank": 0, "operation": "exists", "phase": draw.choice(("before", "after")), "call": True}
+    request = {"blocks": draw.choice(TEXTS)[: draw.choice(LONG)], "tail": 1, "tokens": 2}
+    for _ in range(draw.randint(1, 3)):
+        name = _new_name(draw, run)
+        yield "add", {"name": name, **request}
+        yield "steps", {"count": draw.randint(1, 2)}
+        if _chance(draw, 0.5):
+            yield "abort", {"name": name}
+            yield "steps", {"count": draw.randrange(2)}
+    yield "open", {"operation": "exists"}
 
 
 def release(draw: random.Random, run: Driver) -> Actions:

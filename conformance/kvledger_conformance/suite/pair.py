@@ -17,6 +17,7 @@ from kvledger_conformance.store.transfer import Fault
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.proxy import DECODER, PREFILLER, Handover, Handovers
 from kvledger_conformance.suite.setup import Setup
+from kvledger_conformance.suite.traffic import TRAFFIC
 from kvledger_conformance.suite.verbs import IDLE_PAUSE_S, IDLE_STEPS, MOST_STEPS, NO_CLOCK, Driver
 
 LINK_CALLS = ("connect", "receive")
@@ -74,6 +75,12 @@ class PairDriver(Driver):
     def _add(self, name: str, prompt: list[int], tokens: int, stop: int = 0, priority: int = 0) -> None:
         self.proxy.add(name, prompt, tokens, stop, priority)
         self.proxy.send()
+
+    def do_add_directly(self, side: str, tokens: int) -> None:
+        """A short request reaches one engine without the proxy, and that engine answers it alone."""
+        engine = self._on(side).engine
+        number = len(engine.requests)
+        engine.add(f"{TRAFFIC} {number}", [1000 + number] * engine.shape.block_size, tokens)
 
     def _handover(self, name: str) -> Handover:
         found = self.proxy.named(name)

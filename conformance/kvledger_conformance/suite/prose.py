@@ -89,6 +89,7 @@ SENTENCES: dict[str, str | Callable[[Action], str]] = {
     "land": "The late bytes arrive",
     "silent": "The store answers no put",
     "go_on_failing": "The store goes on failing",
+    "add_directly": "A short request goes directly to the {side} (max_tokens={tokens})",
     "reject": "The decoder's server refuses request {name}",
     "delay": "The proxy holds back what it has for the {side}",
     "stall": "The {side} stalls",

@@ -387,7 +387,8 @@ class Driver:
         Only with `call` does an intercepted call wait. The findings of 0.8 lack it, because their copies waited.
         """
         named = "put" if operation == "save" else operation
-        require(named in self.target.holds, f"the suite cannot hold {operation} for this connector")
+        is_own_lookup = named == "exists" and named in self.world.intercepted and self.target.hooks_wait
+        require(named in self.target.holds or is_own_lookup, f"the suite cannot hold {operation} for this connector")
         if not self.target.uses_store:
             phase = phase.replace("during", "before")
         require(rank < self.engine.shape.ranks, f"there is no rank {rank}")
