@@ -298,10 +298,14 @@ class Driver:
 
     def do_until_preempted(self) -> None:
         """Steps until core has preempted a request, as `preempt` made it want to."""
+
+        def preemptions() -> int:  # also of a request that has ended in the same step
+            return sum(request.num_preemptions for _, request in self.engine.all_requests())
+
+        before = preemptions()
         for _ in range(STARVE_STEPS):
-            before = self.engine.preemptions_now()
             self.do_step()
-            if self.engine.preemptions_now() > before:
+            if preemptions() > before:
                 return
 
     def do_forget(self, first: bool = False) -> None:
