@@ -76,12 +76,19 @@ def test_a_busy_engine_that_stores_less_than_a_calm_one_is_found():
     assert "a comes again with its answer and loads 8 tokens, but it loads 16" in found.what
 
 
-def test_the_machine_finds_that_loss_and_its_story_gets_short():
+def test_the_machine_finds_that_loss():
+    found = machines.Search("hits", controlled(files.files, stores_only(in_the_first_chunk))).first(20)
+    assert "if an engine with one step in flight has served the same requests" in found.what
+
+
+def test_a_short_story_has_only_the_traits_that_its_bug_needs():
     target = controlled(files.files, stores_only(in_the_first_chunk))
-    found = machines.Search("hits", target).first(20)
-    script, short = shrinking.shrink(target, found.shape, found.script, found.name, plain_engine=True)
-    assert len(script) <= 6 < len(found.script)
-    assert (short.shape.ranks, short.shape.depth) == (1, 1)
+    fancy = dataclasses.replace(CHUNKS, ranks=2, depth=2, policy="priority")
+    script = [*BUSY[:-1], {"do": "steps", "count": 3}, {"do": "uncache"}, BUSY[-1]]
+    script, short = shrinking.shrink(target, fancy, script, "store-is-used", budget_s=300, plain_engine=True)
+    assert len(script) <= len(BUSY)
+    assert prose.traits(dataclasses.asdict(fancy)) == ["2 ranks", "asynchronous scheduling", "priorities"]
+    assert prose.traits(dataclasses.asdict(short.shape)) == []
 
 
 def test_a_connector_may_choose_to_store_little():

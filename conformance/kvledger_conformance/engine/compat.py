@@ -318,9 +318,8 @@ def _base_config(shape: Shape) -> VllmConfig:
     require(HAS_STATES or not (shape.latent or STATE in shape.windows), "state and MLA need vLLM 0.32 or later")
     torch.set_num_threads(1)
     # From 0.36 on, vLLM refuses a draft model on a CPU. That concerns its model runner, which the suite does not use.
-    any_model = mock.patch.object(
-        VllmConfig, "_get_standalone_cpu_model_runner_unsupported_features", lambda _: [], create=True
-    )
+    check = "_get_standalone_cpu_model_runner_unsupported_features"
+    any_model = mock.patch.object(VllmConfig, check, return_value=[], create=True)
     with tempfile.TemporaryDirectory(prefix="conformance-") as folder, any_model:
         Path(folder, "config.json").write_text(json.dumps(_model_file(shape)))
         draft = {"method": "eagle", "model": folder, "num_speculative_tokens": 1}

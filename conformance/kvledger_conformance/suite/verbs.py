@@ -581,7 +581,8 @@ class Driver:
         """
         self.do_finish()
         engine, most = self.engine, self.engine.shape.max_model_len - 1
-        requests = sorted((request for _, request in engine.all_requests()), key=lambda request: request.arrival_time)
+        requests = [request for name, request in engine.all_requests() if not name.startswith(TRAFFIC)]
+        requests.sort(key=lambda request: request.arrival_time)
         require(requests and not self.busy, "no request has come")
         hits: list[Hit] = []
         engine.reading_back = True
