@@ -100,8 +100,9 @@ class Whole(Machine):
 
     def actions(self, draw: random.Random, run: Driver) -> Actions:
         for action, arguments in self._story(draw, run):
-            if action == "forget" and not run.target.uses_store:
-                # Without Mooncake, a busy engine forgets by real traffic. That takes too long in a pool of this size.
+            if (
+                action == "forget" and run.forgets_by_traffic
+            ):  # on a busy engine, that takes too long in a pool of this size
                 yield "steps", {"count": workloads.HANG_STEPS}
                 if run.busy or run.world.moving():
                     continue

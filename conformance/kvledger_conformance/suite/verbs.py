@@ -97,6 +97,11 @@ class Driver:
         """Whether an engine would step."""
         return any(engine.busy for engine in self.engines)
 
+    @property
+    def forgets_by_traffic(self) -> bool:
+        """A connector without pins must see a block's reuse in a step. So may one child of a `MultiConnector`."""
+        return not self.target.uses_store or self.target.class_name == "MultiConnector"
+
     # -- recording ---------------------------------------------------------
 
     def do(self, action: str, **arguments: Any) -> None:
@@ -313,9 +318,7 @@ class Driver:
 
         With `first`, the traffic comes before preempted requests, as if it had a higher priority.
         """
-        # A connector without pins must see the traffic in a step. So may a child of MultiConnector beside one with pins.
-        needs_steps = not self.target.uses_store or self.target.class_name == "MultiConnector"
-        if needs_steps and (self.engine.busy or self.world.moving()):
+        if self.forgets_by_traffic and (self.engine.busy or self.world.moving()):
             with self._traffic.first() if first else nullcontext():
                 self._traffic.take_free_blocks()
             return
