@@ -124,6 +124,18 @@ def test_a_draft_layer_may_have_kv_for_another_next_token():
     assert replay(strict, Shape(draft=True), script).name == "load-errors-complete"
 
 
+def test_a_hit_of_negative_length_is_the_connectors_fault_and_not_the_suites():
+    def offers_less_than_nothing(setup):
+        setup.patch(files.FilesConnector, "get_num_new_matched_tokens", lambda *_: (-4, False))
+        setup.patch(files.FilesConnector, "update_state_after_alloc", lambda *_: None)
+
+    target = dataclasses.replace(files.files, prepare=lambda s: offers_less_than_nothing(s) or files.files.prepare(s))
+    assert (
+        replay(target, Shape(), [{"do": "add", "name": "a", "blocks": "", "tail": 1, "tokens": 2}]).name
+        == "engine-alive"
+    )
+
+
 def test_each_rank_has_its_own_copy_of_a_steps_metadata():
     with driving(controlled(files.files), Shape(ranks=2)) as run:
         launched = []

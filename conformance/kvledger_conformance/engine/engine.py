@@ -417,6 +417,9 @@ class Engine:
         flight = Flight(
             output, metadata, works_of(output, self.scheduler.requests, self.tables_by_group()), fail_forward
         )
+        for work in (work for work in flight.works if work.start < 0):
+            what = f"{work.request.request_id} is scheduled from position {work.start}, because its hit has a negative length"
+            raise Violation("engine-alive", what)
         flight.loaded = {id(w.request): self.loaded_positions.pop(id(w.request), range(0)) for w in flight.works}
         flight.incarnation = dict(self.incarnation)
         self.flights.append(flight)

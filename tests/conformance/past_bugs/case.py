@@ -32,7 +32,6 @@ class Case:
     requirements: tuple[str, ...] = ()
     """What both sides need besides. pip installs it without its dependencies."""
     held_out: bool = False
-    found_by_0_8: bool = False
 
     def side(self, *, fixed: bool) -> Any:
         """The target with the fix, or with the bug."""

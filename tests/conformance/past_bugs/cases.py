@@ -2,6 +2,8 @@
 
 import importlib
 import pkgutil
+import re
+from pathlib import Path
 
 from tests.conformance.past_bugs import fixes
 
@@ -10,7 +12,12 @@ CASES = {
     for module in pkgutil.iter_modules(fixes.__path__, f"{fixes.__name__}.")
     for case in getattr(importlib.import_module(module.name), "CASES", ())
 }
-MISSED_WHILE_UNSEEN = {"vllm-49328", "vllm-42694"}
-"""The held-out cases that the suite missed at commit 0b25e567, before the author of its scenarios had read them."""
-MISSED = {"vllm-42694"}
-"""The cases that it misses today."""
+_LISTS = {file.stem: file.read_text() for file in Path(__file__).parent.glob("chosen*.txt")}
+CHOSEN = {name: dict(re.findall(r"^(\S+) (held out|open)$", text, re.MULTILINE)) for name, text in _LISTS.items()}
+"""For each list, whether each of its cases was held out."""
+FIRST_SET = CHOSEN["chosen"]
+SECOND_SET = CHOSEN["chosen_one_engine"] | CHOSEN["chosen_two_engines"]
+MISSED = {"vllm-42694", "vllm-51362", "vllm-56104", "vllm-59862"}
+"""The cases that the suite misses today."""
+MISSED_BY_MACHINES = MISSED | {"vllm-18246", "vllm-27719", "vllm-42959", "vllm-46231", "vllm-50297", "vllm-62282"}
+"""The cases that the control and the default machines miss without any scenario."""

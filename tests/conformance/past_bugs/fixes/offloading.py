@@ -206,7 +206,6 @@ CASES = [
         target=offloading,
         take_back=_store_all_tokens_after_abort,
         confirm=_half_computed_block_is_stored,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-48102",
@@ -225,7 +224,6 @@ CASES = [
         target=_simple_cpu,
         take_back=_drop_stores_of_empty_steps,
         confirm=_dropped_store_counts_as_done,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-42959",
@@ -244,6 +242,5 @@ CASES = [
         target=offloading,
         take_back=_store_blocks_that_were_never_allocated,
         confirm=_abort_in_the_queue_ends_the_engine,
-        found_by_0_8=True,
     ),
 ]

@@ -90,7 +90,6 @@ CASES = [
         take_back=_let_stores_run_over_preemption,
         confirm=_store_reads_blocks_of_the_next_owner,
         held_out=True,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-49671",
@@ -101,7 +100,6 @@ CASES = [
         take_back=_tell_the_manager_of_the_end_at_once,
         confirm=_last_store_ends_the_engine,
         held_out=True,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-49328",

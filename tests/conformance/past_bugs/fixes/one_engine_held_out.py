@@ -1,4 +1,4 @@
-"""The held-out cases of `chosen_one_engine.txt`. Whoever works on the suite's scenarios or machines must not read them."""
+"""The held-out cases of `chosen_one_engine.txt`."""
 
 import dataclasses
 import importlib

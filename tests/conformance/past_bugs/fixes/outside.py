@@ -122,7 +122,6 @@ CASES = [
         bug="After a failed load, the connector counts the recomputed tokens twice, and an assertion ends the engine.",
         take_back=keep_tokens_after_failed_load,
         confirm=failed_load_ends_engine,
-        found_by_0_8=True,
         **_LMCACHE,
     ),
     Case(
@@ -130,7 +129,6 @@ CASES = [
         bug="A save still reads the blocks of a preempted request when their next owner writes them.",
         take_back=do_not_wait_at_preemption,
         confirm=late_save_reads_reused_blocks,
-        found_by_0_8=True,
         **_PEGAFLOW,
     ),
     Case(
@@ -138,7 +136,6 @@ CASES = [
         bug="After a hit, the first blocks of the request are saved under the hashes of the blocks behind the hit.",
         take_back=save_from_start_of_table,
         confirm=longer_prompt_is_saved_wrong,
-        found_by_0_8=True,
         **_PEGAFLOW,
     ),
 ]

@@ -79,7 +79,6 @@ CASES = [
         take_back=treat_resume_as_next_step,
         confirm=resumed_request_answers_wrong,
         held_out=True,
-        found_by_0_8=True,
     ),
     Case(
         id="pegaflow-220",
@@ -91,6 +90,5 @@ CASES = [
         take_back=do_not_report_failed_loads,
         confirm=refused_load_ends_engine,
         held_out=True,
-        found_by_0_8=True,
     ),
 ]

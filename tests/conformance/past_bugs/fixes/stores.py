@@ -251,7 +251,6 @@ CASES = [
         target=mooncake,
         take_back=expect_a_tracker,
         confirm=abort_after_preemption_crashes,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-43371",
@@ -261,7 +260,6 @@ CASES = [
         target=mooncake,
         take_back=save_beside_a_load,
         confirm=abort_during_load_frees_twice,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-54853",
@@ -289,7 +287,6 @@ CASES = [
         target=multi_over_offloading,
         take_back=keep_preemptions_from_the_children,
         confirm=copy_outlives_the_preemption,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-27719",

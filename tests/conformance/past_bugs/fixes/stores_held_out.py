@@ -75,7 +75,6 @@ CASES = [
         take_back=save_for_a_rejected_hit,
         confirm=hit_in_both_children_crashes,
         held_out=True,
-        found_by_0_8=True,
     ),
     Case(
         id="vllm-42694",
@@ -96,7 +95,6 @@ CASES = [
         take_back=give_blocks_only_to_the_chosen,
         confirm=new_prompt_is_not_stored,
         requirements=LMCACHE,
-        found_by_0_8=True,
         held_out=True,
     ),
 ]
