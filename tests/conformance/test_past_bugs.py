@@ -23,7 +23,7 @@ def test_a_past_bug_is_there_and_is_found(name):
 
 
 def test_the_cases_are_the_chosen_ones():
-    assert FIRST_SET | SECOND_SET == {name: "held out" if case.held_out else "open" for name, case in CASES.items()}
+    assert {name: "held out" if case.held_out else "open" for name, case in CASES.items()} == FIRST_SET | SECOND_SET
 
 
 def test_the_pages_agree_with_the_cases():

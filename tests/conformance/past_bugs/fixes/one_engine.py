@@ -1,12 +1,12 @@
 """Past bugs of connectors within one engine, as listed in `chosen_one_engine.txt`."""
 
-import dataclasses
 import importlib
 
 from tests.conformance.past_bugs.case import Case, rewrite
 from tests.conformance.past_bugs.fixes.offloading import (
     SCHEDULER,
     STEPS,
+    _small_cpu_cache,
     driven,
     loads_wrong_kv,
     offloading,
@@ -60,17 +60,6 @@ def _last_block_of_a_hit_is_not_loaded(target):
 
 
 # -- vllm-46231 ------------------------------------------------------------
-
-
-def _small_cpu_cache():
-    """A CPU cache that two prompts can fill."""
-    base = offloading()
-
-    def prepare(setup):
-        setup.patch(importlib.import_module("kvledger_conformance.store.offloading"), "CHUNKS", 8)
-        return base.prepare(setup)
-
-    return dataclasses.replace(base, prepare=prepare)
 
 
 def _look_up_while_stores_run(setup):
