@@ -181,3 +181,16 @@ def test_a_finding_of_a_machine_names_its_seed_and_replays(tmp_path, monkeypatch
     assert "--seed 7" in result["command"]
     assert result["violations"][0]["found_by"] == "machine: stores, seed 7"
     assert cli.main(["replay", str(min((tmp_path / "found").iterdir()))]) == cli.EXIT_BROKEN
+
+
+def test_a_reset_that_spares_the_connector_does_not_make_up_for_a_refused_one():
+    """kvledger saves nothing after a refused reset, until one that includes the connector has succeeded."""
+    script = [
+        {"do": "add", "name": "a", "blocks": "ab", "tail": 3, "tokens": 12},
+        {"do": "step"},
+        {"do": "reset", "running": False, "connector": True},
+        {"do": "finish"},
+        {"do": "reset", "running": True, "connector": False},
+        {"do": "recover"},
+    ]
+    assert replay(targets.KVLEDGER, Shape(), script) is None

@@ -358,7 +358,7 @@ class Driver:
             self.note("vLLM refuses, because some block is still referenced")
             return False
         self.engine.reset_seen = self.engine.reset_seen or connector
-        self._refused_reset = connector and not done
+        self._refused_reset = not done if connector else self._refused_reset
         self.note(f"reset: {done}")
         return bool(done)
 
