@@ -87,5 +87,8 @@ def check(proof: Proof, module: Module, options: Options, jobs: int) -> Iterator
         Refused: the module has what is not understood, or an action leaves a variable open.
     """
     prover, spawn = Prover(module, proof), multiprocessing.get_context("spawn")
-    with concurrent.futures.ProcessPoolExecutor(jobs, spawn, z3.set_param, ("memory_max_size", 4096)) as pool:
+    memory = ("memory_max_size", 4096)
+    # z3 numbers its terms through the life of a process, and a solver's search depends on those numbers. Only a new process
+    # for each part gives the same search in every run.
+    with concurrent.futures.ProcessPoolExecutor(jobs, spawn, z3.set_param, memory, max_tasks_per_child=1) as pool:
         yield from pool.map(functools.partial(check_part, prover, options=options), prover.parts())

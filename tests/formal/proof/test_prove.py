@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from conformance.proof import obligations, sany, solvers
+from conformance.proof import check, obligations, sany, solvers
 from conformance.proof.main import main
 from conformance.proof.solvers import SOLVERS
 from conformance.proof.world import Arbitrary
@@ -28,12 +28,17 @@ def test_both_modules_are_proved_by_both_solvers(capsys, tmp_path):
     assert len(both) + len(only_z3) == len(results)
 
 
-def test_cvc5_counts_the_references_of_a_scheduled_step_with_room_to_spare(monkeypatch):
-    """A search that is near its limit passes or fails by chance, because it depends on what the process has proved before."""
-    monkeypatch.setattr(solvers, "CVC5_STEPS", solvers.CVC5_STEPS // 3)
-    (proof,) = (proof for proof in obligations.load() if proof.module == "MooncakeStoreInd")
-    prover = obligations.Prover(sany.read(tlc.find(f"{proof.module}.tla")), proof)
+def first_query(prover, part, options):
     world = Arbitrary(prover.names)
-    schedule = next(part for part in prover.parts() if part.name == "Schedule")
-    goal = prover.obligations(schedule, world).goal("IndRefs")
-    assert solvers.proves("cvc5", world.axioms(), goal.hypotheses, goal.formula)
+    goal = prover.obligations(part, world).goals[0]
+    return solvers.query(world.axioms(), goal.hypotheses, goal.formula).to_smt2()
+
+
+def test_a_query_does_not_depend_on_how_the_parts_are_shared_among_processes(monkeypatch):
+    """Otherwise the machine's load decides whether a search ends within its limit."""
+    monkeypatch.setattr(check, "check_part", first_query)
+    (proof,) = (proof for proof in obligations.load() if proof.module == "Pins")
+    module = sany.read(tlc.find("Pins.tla"))
+    alone, shared = (list(check.check(proof, module, check.Options(), jobs)) for jobs in (1, 3))
+    assert all("(check-sat)" in query for query in alone)
+    assert [one == other for one, other in zip(alone, shared, strict=True)] == [True] * len(alone)
