@@ -194,3 +194,20 @@ def test_a_reset_that_spares_the_connector_does_not_make_up_for_a_refused_one():
         {"do": "recover"},
     ]
     assert replay(targets.KVLEDGER, Shape(), script) is None
+
+
+SMALL_POOL = Shape(num_blocks=10)
+"""A request of the greatest length leaves room for one pin."""
+
+
+@pytest.mark.parametrize("name", ["kvledger", "kvledger-direct"])
+@pytest.mark.parametrize("shape", [Shape(draft=True), SMALL_POOL], ids=["a draft", "a small pool"])
+def test_kvledger_recovers(name, shape):
+    """With a draft, vLLM schedules a place for a draft token beside the prompt's last token. That is no prefill."""
+    assert replay(targets.find(name), shape, [{"do": "recover"}]) is None
+
+
+@pytest.mark.parametrize("shape", [Shape(draft=True), SMALL_POOL], ids=["a draft", "a small pool"])
+def test_a_connector_that_stores_only_the_first_block_has_not_recovered(shape):
+    target = controlled(files.files, stores_only(lambda _request, place: place == 0))
+    assert replay(target, shape, [{"do": "recover"}]).name == "store-is-used"

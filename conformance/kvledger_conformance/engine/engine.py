@@ -85,7 +85,7 @@ class Engine:
     loaded: dict[str, int] = field(default_factory=dict)
     """Tokens of the last hit in the store, by request id."""
     computed: Counter[str] = field(default_factory=Counter)
-    """Tokens that were scheduled, by request id."""
+    """Tokens that were scheduled, without the places for draft tokens, by request id."""
     puts: list[Put] = field(default_factory=list)
     incarnation: dict[int, int] = field(default_factory=dict)
     found: list[Violation] = field(default_factory=list)
@@ -458,6 +458,7 @@ class Engine:
 
     def _after_schedule(self, output: Any) -> None:
         self.computed.update(output.num_scheduled_tokens)
+        self.computed.subtract({name: len(places) for name, places in output.scheduled_spec_decode_tokens.items()})
         preempted = output.preempted_req_ids or ()
         parts = [f"{r} +{n}" for r, n in output.num_scheduled_tokens.items()]
         parts += [f"{r} preempted" for r in preempted]

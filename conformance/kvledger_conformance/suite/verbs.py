@@ -599,6 +599,10 @@ class Driver:
 
     def do_recall(self, blocks: str, tail: int = 1) -> None:
         """A prompt that was computed while the store worked comes out of the store, the local cache having forgotten it."""
+        self._recall(blocks, tail, least=len(blocks))
+
+    def _recall(self, blocks: str, tail: int, *, least: int) -> None:
+        """The store must serve at least `least` of the prompt's letters."""
         require(not self.engine.busy, "only between requests")
         require(not self.world.faults and not self.world.gates, "the store does not work")
         self._check_references()
@@ -611,7 +615,7 @@ class Driver:
         full, prompt = len(blocks) * self.engine.shape.letter, self.engine.requests[name].num_prompt_tokens
         saved = max(0, prompt - self.engine.computed[name])  # a hit whose load fails saves nothing
         loaded = self.recalled = min(self.engine.loaded.get(name, 0), saved)
-        if loaded < full:
+        if loaded < least * self.engine.shape.letter:
             disturbed = any(action["do"] in ("hold", "fault", "lose", "damage", "recover") for action in self.script)
             require(self.engine.follows_clock or not disturbed, f"a later retry may store the prompt, and {NO_CLOCK}")
             what = f"of {full} tokens that an earlier request computed, the next one loads {loaded}"
@@ -646,17 +650,21 @@ class Driver:
         """Whatever has happened: some time after the store works again, a new prompt is stored and comes back."""
         require(not self.dead, "the engine is dead")
         require(self.engine.shape.role != "kv_producer", "a producer loads nothing")
-        shape = self.engine.shape
-        require(not shape.windows, "pools this small have no room to store all groups")
-        spare = (shape.num_blocks - 1) * shape.block_size - shape.max_model_len
-        require(
-            spare >= len(AFTERWARDS) * shape.letter, "pins would leave no room for a request of the greatest length"
-        )
-        require(not shape.draft, "with a draft model, a hit leaves out the prompt's end")
+        require(not self.engine.shape.windows, "pools this small have no room to store all groups")
         self.do_calm()
         self.do_add(f"new {len(self.script)}", AFTERWARDS, tail=1, tokens=1)
         self.do_steps(MOST_STEPS)
-        self.do_recall(AFTERWARDS)
+        self._recall(AFTERWARDS, 1, least=self._letters_after_recovery())
+
+    def _letters_after_recovery(self) -> int:
+        """How much of the prompt `AFTERWARDS` must come back."""
+        shape, letters = self.engine.shape, len(AFTERWARDS)
+        spare = (shape.num_blocks - 1) * shape.block_size - shape.max_model_len
+        is_direct = any(one.operation == "put" and one.notes.get("blocks") for one in self.world.transfers)
+        if is_direct and spare < letters * shape.letter:
+            return 1  # a store that hangs would keep these pins, so they must leave room for the longest request
+        drops_the_end = shape.draft and not self.engine.exact_drafts  # as vLLM's own cache does
+        return letters - drops_the_end
 
     def _what_is_left(self) -> str:
         requests = self.engine.scheduler.requests.values()
