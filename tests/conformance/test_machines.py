@@ -8,7 +8,7 @@ import pytest
 
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.connectors import files
-from kvledger_conformance.engine.compat import Shape
+from kvledger_conformance.engine.compat import RELEASE, Shape
 from kvledger_conformance.suite import machines, prose, runner, shapes, shrinking, targets, verdicts
 from kvledger_conformance.suite.driver import driving, replay
 from tests.conformance import strangers
@@ -110,6 +110,7 @@ def test_a_store_without_room_is_not_judged():
     assert replay(controlled(files.files, keeps_six_files), CHUNKS, BUSY) is None
 
 
+@pytest.mark.skipif(RELEASE >= (0, 34), reason="vLLM's block hashes cover the next token")
 def test_a_draft_layer_may_have_kv_for_another_next_token():
     """vLLM's connectors serve such KV on purpose. It costs accepted drafts, and never an answer."""
     script = [

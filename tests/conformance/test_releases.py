@@ -21,6 +21,19 @@ RECALL = NAMED["a prompt is computed, forgotten and asked for again"]
 
 
 @pytest.mark.vllm_interface
+@pytest.mark.parametrize("prefix_caching", [True, False])
+def test_block_hashes_cover_the_token_that_a_draft_reads_from_0_34_on(prefix_caching):
+    """Connectors rely on that there. With the older hashes, the suite would blame them for KV of another next token."""
+    with driving(targets.KVLEDGER, compat.Shape(draft=True, prefix_caching=prefix_caching)) as driver:
+        for name, blocks in (("first", "a"), ("another next token", "ab")):
+            driver.do("add", name=name, blocks=blocks, tail=1, tokens=1)
+            driver.do("finish")
+            driver.do("forget")
+        one, other = (driver.engine.requests[name].block_hashes[0] for name in ("first", "another next token"))
+    assert (one != other) == (compat.RELEASE >= (0, 34))
+
+
+@pytest.mark.vllm_interface
 @from_0_35
 def test_a_request_arrives_and_ends_between_a_schedule_and_its_output(monkeypatch):
     with driving(targets.KVLEDGER, compat.Shape()) as driver:

@@ -8,8 +8,6 @@ import pytest
 from vllm import SamplingParams
 from vllm.config import SpeculativeConfig, VllmConfig
 from vllm.distributed.kv_transfer import kv_transfer_state
-from vllm.utils.hashing import sha256
-from vllm.v1.core.kv_cache_utils import get_request_block_hasher
 from vllm.v1.request import Request
 
 from kvledger.cache.drafts import hashes_what_drafts_read
@@ -138,13 +136,7 @@ def drafting(engines, monkeypatch) -> Callable[[], LiveEngine]:
     """Makes engines that are configured as with EAGLE: a block depends on the next token, and vLLM's hash covers it."""
     monkeypatch.setattr(VllmConfig, "num_prefill_lookahead_tokens", 1)
     configure(monkeypatch, lambda config: setattr(config, "num_hash_lookahead_tokens", 1))
-
-    def make() -> LiveEngine:
-        engine: LiveEngine = engines()
-        engine.hasher = get_request_block_hasher(engine.shape.block_size, sha256, 1)
-        return engine
-
-    return make
+    return engines
 
 
 def test_a_drafts_cached_block_is_trusted_only_where_vllm_cannot_turn_its_lookahead_hashes_off():

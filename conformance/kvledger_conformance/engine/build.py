@@ -40,7 +40,8 @@ def build_engine(
             rank.connector.shutdown()
         raise
     aggregator = KVOutputAggregator.from_connector(scheduler.connector, shape.ranks)
-    engine = kind(shape, world, clock, scheduler, ranks, aggregator, compat.make_hasher(shape.unit or shape.block_size))
+    hasher = compat.make_hasher(shape.unit or shape.block_size, compat.hashed_ahead(scheduler.vllm_config))
+    engine = kind(shape, world, clock, scheduler, ranks, aggregator, hasher)
     if shape.depth > 1:
         from kvledger_conformance.engine.core import AsyncCore, Workers
 

@@ -398,6 +398,9 @@ def make_config(
         kv_connector_extra_config=dict(extra),
         kv_load_failure_policy=shape.load_failures,
     )
+    # With a connector, vLLM hashes blocks as it does for its prefix cache, also if that is off.
+    if shape.draft and (ahead := hashed_ahead(_base_config(dataclasses.replace(shape, prefix_caching=True)))):
+        config.num_hash_lookahead_tokens = ahead
     if not KVConnectorFactory.supports_hma_config(config.kv_transfer_config):  # as vLLM decides it at its start
         require(len(shape.groups) == 1, "vLLM gives several cache groups only to a connector with SupportsHMA")
         config.scheduler_config = copy.copy(config.scheduler_config)
@@ -534,11 +537,17 @@ def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
     return made
 
 
-def make_hasher(block_size: int) -> Callable[[Any], list[Any]]:
+def hashed_ahead(config: VllmConfig) -> int:
+    """How many tokens behind a block its hash covers, because a draft model reads them. Before 0.34 it covers none."""
+    return int(getattr(config, "num_hash_lookahead_tokens", 0))
+
+
+def make_hasher(block_size: int, ahead: int = 0) -> Callable[[Any], list[Any]]:
     """Block hashes as vLLM makes them. The seed is random per process before 0.32; the replays want it fixed."""
     os.environ.setdefault("PYTHONHASHSEED", "0")
     kv_cache_utils.init_none_hash(sha256)
-    hasher: Callable[[Any], list[Any]] = kv_cache_utils.get_request_block_hasher(block_size, sha256)
+    lookahead = (ahead,) if ahead else ()
+    hasher: Callable[[Any], list[Any]] = kv_cache_utils.get_request_block_hasher(block_size, sha256, *lookahead)
     return hasher
 
 
