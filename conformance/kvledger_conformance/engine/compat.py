@@ -398,9 +398,8 @@ def make_config(
         kv_connector_extra_config=dict(extra),
         kv_load_failure_policy=shape.load_failures,
     )
-    # With a connector, vLLM hashes blocks as it does for its prefix cache, also if that is off.
-    if shape.draft and (ahead := hashed_ahead(_base_config(dataclasses.replace(shape, prefix_caching=True)))):
-        config.num_hash_lookahead_tokens = ahead
+    if shape.draft and RELEASE >= (0, 34):  # vLLM set this before it knew of a connector, which also needs hashes
+        config.num_hash_lookahead_tokens = hashed_ahead(_base_config(dataclasses.replace(shape, prefix_caching=True)))
     if not KVConnectorFactory.supports_hma_config(config.kv_transfer_config):  # as vLLM decides it at its start
         require(len(shape.groups) == 1, "vLLM gives several cache groups only to a connector with SupportsHMA")
         config.scheduler_config = copy.copy(config.scheduler_config)
@@ -538,7 +537,7 @@ def make_scheduler(shape: Shape, config: VllmConfig) -> Scheduler:
 
 
 def hashed_ahead(config: VllmConfig) -> int:
-    """How many tokens behind a block its hash covers, because a draft model reads them. Before 0.34 it covers none."""
+    """How many tokens behind a block its hash covers, because a draft model reads them. Connectors see none before 0.34."""
     return int(getattr(config, "num_hash_lookahead_tokens", 0))
 
 
