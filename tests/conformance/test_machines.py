@@ -212,3 +212,12 @@ def test_kvledger_recovers(name, shape):
 def test_a_connector_that_stores_only_the_first_block_has_not_recovered(shape):
     target = controlled(files.files, stores_only(lambda _request, place: place == 0))
     assert replay(target, shape, [{"do": "recover"}]).name == "store-is-used"
+
+
+def test_with_a_draft_a_hit_may_leave_out_its_last_block_as_in_vllms_own_cache():
+    target = controlled(files.files, stores_only(lambda _request, place: place < 2))
+    script = [{"do": "recover"}]
+    assert replay(target, Shape(draft=True), script) is None
+    assert replay(target, Shape(), script).name == "store-is-used"
+    strict = dataclasses.replace(target, guards_against_vllm=True)
+    assert replay(strict, Shape(draft=True), script).name == "store-is-used"
