@@ -17,7 +17,7 @@ from kvledger_conformance.engine import oracle
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.dma import Dma
 from kvledger_conformance.properties import PROPERTIES
-from kvledger_conformance.suite import driver, hangs, loading, runner, targets, verbs, verdicts
+from kvledger_conformance.suite import driver, hangs, loading, recorder, runner, targets, verdicts
 from kvledger_conformance.suite.scenarios import SCENARIOS
 from tests.conformance import strangers
 from tests.formal.twins.edits import Edit
@@ -187,7 +187,7 @@ def test_the_watch_for_hangs_reads_no_frames_of_a_running_thread(monkeypatch):
 
 
 def test_a_hang_names_the_line_of_the_connector(monkeypatch):
-    monkeypatch.setattr(verbs, "HANG_S", 5.0)  # on a busy host, a healthy step may take more than a second
+    monkeypatch.setattr(recorder, "HANG_S", 5.0)  # on a busy host, a healthy step may take more than a second
     gc.disable()  # otherwise the suite may interrupt a finalizer of an earlier test, which pytest counts as a failure
     try:
         violation = verdicts.control(strangers.of(strangers.Hangs)).verdict.violation

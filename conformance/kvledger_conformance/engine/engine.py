@@ -20,12 +20,12 @@ from vllm.forward_context import override_forward_context
 from vllm.v1.request import Request, RequestStatus
 
 from kvledger_conformance import stream
-from kvledger_conformance.engine import compat, oracle
+from kvledger_conformance.engine import compat, oracle, wrong_reads
 from kvledger_conformance.engine.copies import Copies
 from kvledger_conformance.engine.dma import Dma
-from kvledger_conformance.engine.forward import Flight, Forward, Suspect, context_of, works_of
+from kvledger_conformance.engine.forward import Flight, Forward, context_of, works_of
 from kvledger_conformance.engine.memory import GARBAGE, Rank
-from kvledger_conformance.engine.vllm_bugs import GOES_BACK_TO_NO_BLOCK, KEEPS_FAILED_LOAD, REPEATS_LAST_TOKEN, VllmBugs
+from kvledger_conformance.engine.vllm_bugs import VllmBugs
 from kvledger_conformance.engine.watch import settle
 from kvledger_conformance.properties import WRONG_KV, SuiteError, Violation, require
 from kvledger_conformance.store.transfer import Transfer
@@ -255,10 +255,11 @@ class Engine:
 
     def breach(self, name: str, what: str, vllm_bug: str = "") -> None:
         """A property is broken: raise, unless this run looks past that property for what lies behind it."""
-        if violation := self._violation(name, what, vllm_bug):
+        if violation := self.violation(name, what, vllm_bug):
             raise violation
 
-    def _violation(self, name: str, what: str, vllm_bug: str = "") -> Violation | None:
+    def violation(self, name: str, what: str, vllm_bug: str = "") -> Violation | None:
+        """The breach of a property; None if this run looks past that property."""
         if self.world.damage_was_read and name in WRONG_KV - self.past:
             name, what = "wrong-objects-refused", f"the store returned a damaged object, and {what}"
         return None if name in self.past else Violation(name, what, vllm_bug)
@@ -267,7 +268,7 @@ class Engine:
 
     def report(self, name: str, what: str) -> None:
         """As `breach`, but raised by the next `check`: not in the connector's thread."""
-        if violation := self._violation(name, what):
+        if violation := self.violation(name, what):
             self.found.append(violation)
 
     def _transfer_begins(self, transfer: Transfer) -> None:
@@ -417,9 +418,10 @@ class Engine:
         flight = Flight(
             output, metadata, works_of(output, self.scheduler.requests, self.tables_by_group()), fail_forward
         )
-        for work in (work for work in flight.works if work.start < 0):
-            what = f"{work.request.request_id} is scheduled from position {work.start}, because its hit has a negative length"
-            raise Violation("engine-alive", what)
+        for work in flight.works:
+            if work.start < 0:
+                where = f"{work.request.request_id} is scheduled from position {work.start}"
+                raise Violation("engine-alive", f"{where}, because its hit has a negative length")
         flight.loaded = {id(w.request): self.loaded_positions.pop(id(w.request), range(0)) for w in flight.works}
         flight.incarnation = dict(self.incarnation)
         self.flights.append(flight)
@@ -440,7 +442,10 @@ class Engine:
             self._take_results(self.ranks[index], flight)
         results = [flight.result(rank) for rank in self.ranks]
         result = results[0] if len(results) == 1 else self.aggregator.aggregate(results)
-        self._after_ranks(flight, result)
+        transfers = result.kv_connector_output
+        wrong_reads.judge(self, flight, transfers)
+        for request_id in (transfers.finished_recving or ()) if transfers is not None else ():
+            self.loads.pop(request_id, None)
         self.flights.remove(flight)
         return result
 
@@ -576,45 +581,6 @@ class Engine:
         self.heard_of_a_failed_load |= bool(transfers.invalid_block_ids or getattr(transfers, "failed_recving", None))
         if transfers.invalid_block_ids:
             self.note(f"rank {rank.index}: blocks {sorted(transfers.invalid_block_ids)} reported bad")
-
-    def _after_ranks(self, flight: Flight, result: Any) -> None:
-        """What read wrong KV is a breach, unless core throws it away: a synchronous load that failed is told in the same
-        step, and nobody waits for what a request that has ended, or was reset, computes."""
-        transfers = result.kv_connector_output
-        invalid = set(transfers.invalid_block_ids or ()) if transfers is not None else set()
-        told = invalid if getattr(flight.output, "has_sync_kv_loads", False) else set()
-        for suspect in flight.suspects:
-            if not suspect.blocks & told and self._is_delivered(suspect.request):
-                self._blame(suspect, flight)
-        self._note_failed_load(flight, told)
-        for request_id in (transfers.finished_recving or ()) if transfers is not None else ():
-            self.loads.pop(request_id, None)
-
-    def _blame(self, suspect: Suspect, flight: Flight) -> None:
-        """The null block holds nobody's KV, so a request reads it only if vLLM has moved the request back."""
-        request, is_null = suspect.request, suspect.blocks == {0}
-        if is_null and self.heard_of_a_failed_load:
-            self.breach(*suspect.breach, GOES_BACK_TO_NO_BLOCK)
-        elif is_null and flight.loaded[id(request)].stop > flight.start_of(request):
-            self.for_the_end = self.for_the_end or self._violation(*suspect.breach, REPEATS_LAST_TOKEN)
-        else:
-            self.breach(*suspect.breach, self.vllm_bugs.behind(*suspect.cell))
-
-    def _note_failed_load(self, flight: Flight, told: set[int]) -> None:
-        """From now on vLLM must keep requests away from the reported blocks, and from what was computed on them."""
-        spoilt = set(told)
-        for work in flight.works:
-            if told & {b for table in work.tables for b in table}:
-                spoilt |= work.written(self.shape.block_size)
-        for rank in self.ranks:
-            self.vllm_bugs.note(rank, spoilt, KEEPS_FAILED_LOAD)
-
-    def _is_delivered(self, request: Request) -> bool:
-        """Whether core uses what the oldest step in flight computes for the request."""
-        known = self.scheduler.requests.get(request.request_id)
-        if known is not request or request.is_finished() or request.request_id in self.aborting:
-            return False
-        return not (getattr(request, "num_stale_output_tokens", 0) and request.drop_stale_output)
 
     # -- checks ------------------------------------------------------------
 

@@ -8,7 +8,8 @@ from kvledger_conformance.properties import Violation
 from kvledger_conformance.store.world import World
 from kvledger_conformance.suite import lost_hits, targets
 from kvledger_conformance.suite.pair import PairDriver
-from kvledger_conformance.suite.verbs import Driver, Script
+from kvledger_conformance.suite.recorder import Script
+from kvledger_conformance.suite.verbs import Driver
 
 
 @contextmanager

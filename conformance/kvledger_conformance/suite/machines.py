@@ -100,9 +100,8 @@ class Whole(Machine):
 
     def actions(self, draw: random.Random, run: Driver) -> Actions:
         for action, arguments in self._story(draw, run):
-            if (
-                action == "forget" and run.forgets_by_traffic
-            ):  # on a busy engine, that takes too long in a pool of this size
+            if action == "forget" and run.forgets_by_traffic:
+                # On a busy engine, that traffic takes too long in a pool of this size.
                 yield "steps", {"count": workloads.HANG_STEPS}
                 if run.busy or run.world.moving():
                     continue

@@ -16,7 +16,8 @@ from typing import Any, get_origin
 from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.properties import PROPERTIES
 from kvledger_conformance.suite.pair import PairDriver
-from kvledger_conformance.suite.verbs import Driver, Script
+from kvledger_conformance.suite.recorder import Script
+from kvledger_conformance.suite.verbs import Driver
 
 SMALL = {"add": {"tail": "1", "tokens": "2"}, "hold": {"call": "True"}}
 """What an action has unless it says otherwise."""

@@ -15,7 +15,7 @@ from kvledger_conformance.engine import compat
 from kvledger_conformance.properties import Violation
 from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.driver import replay
-from kvledger_conformance.suite.verbs import Script
+from kvledger_conformance.suite.recorder import Script
 
 Candidate = tuple[compat.Shape, Script]
 PLAIN: tuple[dict[str, Any], ...] = (

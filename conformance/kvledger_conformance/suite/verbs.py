@@ -1,4 +1,4 @@
-"""The verbs: what can happen to an engine, one method per action, recorded so that it can be told and replayed.
+"""The verbs: what can happen to an engine, one method per action. `recorder.py` performs and records them.
 
 An action that does not exist in the state at hand raises `Impossible`; a broken property raises `Violation`, which then
 carries the script and the story. `finish` ends every run: the store answers again, the engine must go idle, and what
@@ -8,7 +8,7 @@ must be true of an idle engine is checked.
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Any, NamedTuple
 
@@ -18,14 +18,12 @@ from vllm.v1.request import RequestStatus
 from kvledger_conformance.engine import compat, oracle
 from kvledger_conformance.engine.engine import Engine, ForwardFailedError
 from kvledger_conformance.engine.watch import settle
-from kvledger_conformance.properties import Impossible, SuiteError, Violation, require
+from kvledger_conformance.properties import require
 from kvledger_conformance.store import calls
 from kvledger_conformance.store.transfer import COPY_OF, Fault
-from kvledger_conformance.suite import blame, story, targets
+from kvledger_conformance.suite import targets
 from kvledger_conformance.suite.damage import damage
-from kvledger_conformance.suite.expectations import Expectations
-from kvledger_conformance.suite.hangs import HangError, bounded
-from kvledger_conformance.suite.timeline import Watch
+from kvledger_conformance.suite.recorder import Recorder
 from kvledger_conformance.suite.traffic import TRAFFIC, Traffic
 
 IDLE_STEPS = 40
@@ -45,17 +43,11 @@ AFTERWARDS = "xyz"
 """A prompt that no script has."""
 SILENT_STEPS = 60
 """Steps within which requests must finish although the store says nothing."""
-HANG_S = 6.0
-"""Seconds after which a call into the connector counts as never returning."""
 LOOKUP_STEPS = 6
 """Steps within which a lookup that hits has led to a load."""
 NO_MOONCAKE = "only a Mooncake client fails in this way"
 NOT_INTERCEPTED = 'the suite cannot reach the store\'s "{}" call (name it with setup.intercept in a target)'
 NO_CLOCK = "the connector does not follow the suite's clock (use setup.follow_clock in a target)"
-DISTURBANCES = ("hold", "fault", "lose", "evict", "damage", "reset", "new_weights", "silent")
-"""Actions after which a hit may be missing."""
-
-Script = list[dict[str, Any]]
 
 
 class Hit(NamedTuple):
@@ -67,30 +59,19 @@ class Hit(NamedTuple):
     tokens: int
 
 
-class Driver:
+class Driver(Recorder):
     """One engine under one script. Use through `driving` or `replay` of `driver.py`."""
 
     def __init__(self, engine: Engine, target: targets.Target) -> None:
-        self.engine = engine
-        self.engines: tuple[Engine, ...] = (engine,)
+        super().__init__(engine, target)
         self.hits: list[Hit] = []
         """What `count_hits` has found."""
-        self.target = target
-        self.world = engine.world
-        self.script: Script = []
-        self._story: list[str] = []
-        self._watch = Watch(engine)
         self._traffic = Traffic(engine, self.do_step)
-        engine.note = self.note
         self._failing_loads = False
         self._refused_reset = False
         """Whether vLLM has kept blocks of before the last reset: they may be stored under no key."""
-        self.dead = False
         self.recalled = 0
         """Tokens that the last `recall` loaded."""
-        self.expected = Expectations(engine, target.longest_wait_s, binding=bool(target.variants))
-        if engine.shape.token_s:
-            engine.launched = self.expected.launched
 
     @property
     def busy(self) -> bool:
@@ -102,41 +83,6 @@ class Driver:
         """A connector without pins must see a block's reuse in a step. So may one child of a `MultiConnector`."""
         return not self.target.uses_store or self.target.class_name == "MultiConnector"
 
-    # -- recording ---------------------------------------------------------
-
-    def do(self, action: str, **arguments: Any) -> None:
-        """Perform an action by name. Raises Impossible, Violation, SuiteError."""
-        require(not self.dead or action == "finish", "the engine is dead")
-        method: Callable[..., None] = getattr(self, "do_" + action)
-        self.script.append({"do": action, **arguments})
-        shown = ", ".join(f"{k}={v}" for k, v in arguments.items())
-        self._story.append(f"{len(self.script):>3}  {action}" + (f"({shown})" if shown else ""))
-        before = story.states(self.world)
-        try:
-            self._guarded(method, arguments)
-        except Violation as violation:
-            self._tell_transfers(before)
-            self.told(violation)
-            raise
-        except Impossible:
-            self.script.pop()
-            self._story.pop()
-            raise
-        if action in DISTURBANCES:
-            self.expected.disturb()
-        self._tell_transfers(before)
-
-    def told(self, violation: Violation) -> Violation:
-        """The violation, with this run's script and story."""
-        violation.script, violation.story = list(self.script), self.story(violation)
-        violation.shape, violation.timeline = self.engine.shape, self._watch.timeline(violation)
-        return violation
-
-    def run(self, script: Script) -> None:
-        """Perform the actions of a script; see `do`."""
-        for action in script:
-            self.do(action["do"], **{k: v for k, v in action.items() if k != "do"})
-
     def end(self, *, read_back: bool = False) -> None:
         """Finish the run. What was stored is read back if asked for, or if the suite could not check it at the put."""
         last = self.script[-1]["do"] if self.script else ""
@@ -147,48 +93,6 @@ class Driver:
         possible = not (self.dead or self.busy or "stored-bytes-right" in self.engine.past)
         if possible and last != "read_back" and (read_back or not self.engine.plain_objects):
             self.do("read_back")
-
-    def _guarded(self, method: Callable[..., None], arguments: dict[str, Any]) -> None:
-        try:
-            with bounded(HANG_S, self.engine):
-                method(**arguments)
-                self._after_action()
-        except (Violation, Impossible, SuiteError):
-            raise
-        except HangError as error:
-            where = blame.where(error)
-            raise Violation("engine-alive", f"a hook has not returned for {HANG_S:g} s: {where}") from None
-        except Exception as error:
-            if found := [violation for engine in self.engines for violation in engine.found]:
-                raise found[0] from error
-            if blame.is_suites(error):
-                raise SuiteError(blame.told(error)) from error
-            raise Violation("engine-alive", blame.told(error)) from error
-
-    def _after_action(self) -> None:
-        settle()
-        self.check()
-
-    def check(self) -> None:
-        """What must hold at any moment."""
-        for engine in self.engines:
-            engine.check()
-
-    def note(self, text: str) -> None:
-        """A line of the story."""
-        self._story.append("       " + text)
-        self._watch.look(text)
-
-    def story(self, violation: Violation | None = None) -> str:
-        """The run so far, in words."""
-        lines = story.folded(self._story)
-        if violation is not None:
-            lines.append(f"  => {violation}")
-        return "\n".join(lines)
-
-    def _tell_transfers(self, before: dict[int, str]) -> None:
-        for line in story.changes(self.world, before):
-            self.note(line)
 
     # -- requests ----------------------------------------------------------
 

@@ -8,10 +8,11 @@ from kvledger_conformance.engine.compat import VLLM_VERSION, Shape
 from kvledger_conformance.properties import Impossible, SuiteError, Violation
 from kvledger_conformance.suite import blame, hazards
 from kvledger_conformance.suite.driver import driving
+from kvledger_conformance.suite.recorder import Script
 from kvledger_conformance.suite.result import HOLDS, NOT_CHECKED
 from kvledger_conformance.suite.scenarios import Scenario
 from kvledger_conformance.suite.targets import Target
-from kvledger_conformance.suite.verbs import Driver, Script
+from kvledger_conformance.suite.verbs import Driver
 
 CONTROL: Script = [
     {"do": "add", "name": "a", "blocks": "abc", "tail": 2, "tokens": 4},
