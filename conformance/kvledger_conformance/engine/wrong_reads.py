@@ -1,17 +1,33 @@
 """The verdict on a step that has read wrong KV: whether that matters, and whether the connector or vLLM is to blame."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from vllm.v1.request import Request
 
+from kvledger_conformance.engine.compat import Shape
 from kvledger_conformance.engine.forward import Flight, Suspect
-from kvledger_conformance.engine.vllm_bugs import GOES_BACK_TO_NO_BLOCK, KEEPS_FAILED_LOAD, REPEATS_LAST_TOKEN
+from kvledger_conformance.engine.memory import Rank
+from kvledger_conformance.engine.vllm_bugs import GOES_BACK_TO_NO_BLOCK, KEEPS_FAILED_LOAD, REPEATS_LAST_TOKEN, VllmBugs
+from kvledger_conformance.properties import Violation
 
-if TYPE_CHECKING:
-    from kvledger_conformance.engine.engine import Engine
+
+class Host(Protocol):
+    """What the verdict needs of its engine."""
+
+    shape: Shape
+    scheduler: Any
+    ranks: list[Rank]
+    aborting: list[str]
+    vllm_bugs: VllmBugs
+    heard_of_a_failed_load: bool
+    for_the_end: Violation | None
+
+    def breach(self, name: str, what: str, vllm_bug: str = "") -> None: ...
+
+    def violation(self, name: str, what: str, vllm_bug: str = "") -> Violation | None: ...
 
 
-def judge(engine: "Engine", flight: Flight, transfers: Any) -> None:
+def judge(engine: Host, flight: Flight, transfers: Any) -> None:
     """A read of wrong KV is a breach, unless vLLM throws the result away.
 
     It does so if the same step reports a failed synchronous load, or if the request has ended or was reset.
@@ -24,7 +40,7 @@ def judge(engine: "Engine", flight: Flight, transfers: Any) -> None:
     _note_failed_load(engine, flight, told)
 
 
-def _blame(engine: "Engine", suspect: Suspect, flight: Flight) -> None:
+def _blame(engine: Host, suspect: Suspect, flight: Flight) -> None:
     """The null block holds nobody's KV, so a request reads it only if vLLM has moved the request back."""
     request, is_null = suspect.request, suspect.blocks == {0}
     if is_null and engine.heard_of_a_failed_load:
@@ -35,7 +51,7 @@ def _blame(engine: "Engine", suspect: Suspect, flight: Flight) -> None:
         engine.breach(*suspect.breach, engine.vllm_bugs.behind(*suspect.cell))
 
 
-def _note_failed_load(engine: "Engine", flight: Flight, told: set[int]) -> None:
+def _note_failed_load(engine: Host, flight: Flight, told: set[int]) -> None:
     """From now on vLLM must keep requests away from the reported blocks, and from what was computed on them."""
     spoilt = set(told)
     for work in flight.works:
@@ -45,7 +61,7 @@ def _note_failed_load(engine: "Engine", flight: Flight, told: set[int]) -> None:
         engine.vllm_bugs.note(rank, spoilt, KEEPS_FAILED_LOAD)
 
 
-def _is_delivered(engine: "Engine", request: Request) -> bool:
+def _is_delivered(engine: Host, request: Request) -> bool:
     """Whether core uses what the oldest step in flight computes for the request."""
     known = engine.scheduler.requests.get(request.request_id)
     if known is not request or request.is_finished() or request.request_id in engine.aborting:
