@@ -19,6 +19,7 @@ from itertools import groupby
 from operator import itemgetter, methodcaller
 from typing import TYPE_CHECKING, NamedTuple
 
+from kvledger import labels
 from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
 from kvledger.runtime.scratch import MEMORY, Scratch, copy
 from kvledger.secret import Secret
@@ -202,8 +203,11 @@ class Cipher:
 
 def _hidden(secret: Secret, start: str, blocks: Iterable[str]) -> Iterable[str]:
     """The names of format 5 for keys that differ only in their last field."""
-    digests = secret.hide_blocks(start.rsplit("@", 2)[0], map(str.encode, blocks))
+    space = start.rsplit("@", 2)[0]
+    digests = secret.hide_blocks(space, map(str.encode, blocks))
     endings = map(bytes.hex, map(itemgetter(slice(DIGEST_BYTES)), digests))
+    unlabelled, label = labels.split(space)
+    start = unlabelled + label.keyed(secret).field + start.removeprefix(space)
     return map(f"kvl{HIDDEN}@{start.partition('@')[2]}@{secret.fingerprint}".__add__, endings)
 
 

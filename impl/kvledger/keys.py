@@ -1,6 +1,6 @@
 """The key space: which object in the store holds which bytes.
 
-Key: `kvl<format>@[<cache_prefix>@]<fingerprint>[.<epoch>][-t<tenant>]@r<shard>[of<shards>]@g<group>@<block hash in hex>`.
+Key: `kvl<format>@[<cache_prefix>@]<fingerprint>[.<epoch>][-t<tenant>][<label>]@r<shard>[of<shards>]@g<group>@<hash in hex>`.
 Two engines of one tenant share objects exactly when everything that decides the bytes is equal, because all of it is in the
 fingerprint. Tokens are never hashed here: block hashes come from vLLM, which covers tokens, parents, multimodal inputs, salt,
 and an adapter's name and path; what lies behind these `identity/names.py` has mixed in.
@@ -8,8 +8,8 @@ and an adapter's name and path; what lies behind these `identity/names.py` has m
 The default tenant's keys are *tenantless*. So are all keys of releases up to 0.8.0, which a named tenant reads only with
 the setting `read_tenantless`.
 
-Jobs, ledger and lookups know a block by its *name*: its hash, and in a model with several cache groups one more byte that
-says which. The same tokens have the same hash in each group.
+Jobs, ledger and lookups know a block by its *name*: its hash, its label (`labels.py`), and in a model with several cache groups
+one more byte that says which. The same tokens have the same hash in each group.
 
 With `secret_file`, keyed digests stand in the place of the prefix, the fingerprint, the epoch and the block hash (`secret.py`).
 Each other key gets a hidden name on its way to the store's memory (`cipher.py`).
@@ -19,10 +19,11 @@ import enum
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from kvledger import labels
 from kvledger.secret import Secret
 
 UNCHECKED, RETIRED, CHECKED, COMPRESSED, ENCRYPTED, HIDDEN, PACKED = 0, 1, 2, 3, 4, 5, 6
@@ -40,6 +41,9 @@ OLD_SECRET = 10
 
 TENANTLESS = 100
 """Only in a `Form`, where it is added to the format: a named tenant reads the block under its tenantless key."""
+
+UNLABELLED = 1000
+"""Only in a `Form`, where it is added to the format: a customer's block has no label, as in releases up to 0.9.0."""
 
 DEFAULT_TENANT = "default"
 _TENANT_TAG = re.compile(r"-t[0-9a-f]{16}$")
@@ -75,6 +79,8 @@ ABSENT_GROUP = 1004
 """In a key that is only asked for. A program's own client may read each key, so these keys have the usual form, too."""
 SEED_GROUP = 1005
 """In the keys that spell the seed of the request logs' key (`scheduler/request_log/key_places.py`)."""
+SIGNAL_GROUP = 1006
+"""In the keys of empty objects by which processes tell each other of a sweep, or of `kvledger forget`."""
 
 
 def log_seed_key(digits: str) -> str:
@@ -104,8 +110,8 @@ def tenant_tag(tenant_id: str) -> str:
 
 
 def tag_in(namespace: str) -> str:
-    """The `tenant_tag` at the end of a namespace's name."""
-    return found[0] if (found := _TENANT_TAG.search(namespace)) else ""
+    """The `tenant_tag` at the end of a namespace's name. A label may follow it."""
+    return found[0] if (found := _TENANT_TAG.search(labels.split(namespace)[0])) else ""
 
 
 def mark(group: int) -> bytes:
@@ -163,7 +169,23 @@ class Form(NamedTuple):
 
     @property
     def is_tenantless(self) -> bool:
-        return self.format >= TENANTLESS
+        return self.format % UNLABELLED >= TENANTLESS
+
+    @property
+    def is_unlabelled(self) -> bool:
+        return self.format >= UNLABELLED
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a block that is loaded in this form is saved again, under the key that it would get today."""
+        return self.format >= OLD_SECRET or self.format == RETIRED
+
+    def may_hold(self, name: bytes) -> bool:
+        """A key without a label has no deadline and may reach a disk, so it serves only a block that has just a customer."""
+        if not self.is_unlabelled:
+            return True
+        label = labels.label_of(name)
+        return bool(label.customer) and not (label.deadline or label.in_memory)
 
     @property
     def has_old_secret(self) -> bool:
@@ -171,7 +193,7 @@ class Form(NamedTuple):
 
     @property
     def object_format(self) -> int:
-        """`format` without `OLD_SECRET` and `TENANTLESS`."""
+        """`format` without `OLD_SECRET`, `TENANTLESS` and `UNLABELLED`."""
         return self.format % OLD_SECRET
 
     def keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
@@ -184,11 +206,21 @@ class Form(NamedTuple):
 
     def written_keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The same keys as their writer had them."""
+        keys: list[str] = []
+        for label, alike in labels.by_label(names[:] if isinstance(names, Sequence) else list(names)):
+            keys += self._with_label(space, labels.NO_LABEL if self.is_unlabelled else label, alike, shard, epoch)
+        return keys
+
+    def _with_label(
+        self, space: "KeySpace", label: labels.Label, names: Sequence[bytes], shard: int, epoch: str
+    ) -> list[str]:
         divided = f"of{self.of or space.heads.shards}" if space.heads is not None else ""
         secret = space.secret_of(self)
         space_name = f"kvl{self.object_format}@{space.name(epoch, secret)}"
         if not self.is_tenantless:
             space_name += space.tenant
+        if label is not labels.NO_LABEL:
+            space_name += label.keyed(secret).field
         if secret is not None:
             names = _hidden(secret, space_name, list(names), marked=space.group is None)
         if space.group is not None:
@@ -302,6 +334,11 @@ class KeySpace:
             form: held for form, held in own.items() if form.object_format != RETIRED or form == self.form
         } | tenantless
 
+    def forms_of_all_blocks(self, shards: int) -> dict[Form, range]:
+        """`forms`, and then those that only a customer's block can have. Ask for a block in each form that `may_hold` it."""
+        forms = self.forms(shards)
+        return forms | {Form(form.format + UNLABELLED, form.of): held for form, held in forms.items()}
+
     def _own_forms(self, shards: int) -> dict[Form, range]:
         if self.secrets:  # an object of format 4 can only be read as a whole
             return {self.form: range(shards)}
@@ -323,7 +360,7 @@ class KeySpace:
         return f"{cache_prefix}@{name}" if cache_prefix else name
 
     def prefix(self, epoch: str = "") -> str:
-        """What every key begins with that this engine writes in this epoch."""
+        """What every key without a label begins with that this engine writes in this epoch."""
         return f"kvl{self.format}@{self.name(epoch, self.secret_of(self.form))}{self.tenant}@"
 
     def object_key(self, *, shard: int, name: bytes, epoch: str = "") -> str:
@@ -351,6 +388,7 @@ class ParsedKey:
 
     namespace: str
     """With the epoch and the `tenant_tag`."""
+    label: labels.Label = labels.NO_LABEL
     cache_prefix: str
     shard: int
     shards: int
@@ -369,8 +407,10 @@ def parse_key(key: str) -> ParsedKey:
     if len(parts) < 5 or parts[0] not in FORMATS or parts[-3][:1] != "r" or parts[-2][:1] != "g":
         raise ValueError(f"not a kvledger object key: {key!r}")
     shard, _, shards = parts[-3][1:].partition("of")
+    namespace, label = labels.split(parts[-4])
     return ParsedKey(
-        namespace=parts[-4],
+        namespace=namespace,
+        label=label,
         cache_prefix="@".join(parts[1:-4]),
         shard=int(shard),
         shards=int(shards or 0),

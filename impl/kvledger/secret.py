@@ -38,6 +38,10 @@ class Secret:
         data = text.encode(errors="surrogatepass")
         return text and hashlib.blake2b(data, key=self._for_names, person=b"text", digest_size=8).hexdigest()
 
+    def hide_customer(self, digest: str) -> str:
+        """What stands in a label in the place of a customer's digest."""
+        return hashlib.blake2b(digest.encode(), key=self._for_names, person=b"customer", digest_size=8).hexdigest()
+
     def hide_blocks(self, space: str, hashes: Iterable[bytes]) -> list[bytes]:
         """What stands in a key in the place of each block hash. `space` is the key's text up to the shard.
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, SEED_GROUP, TEST_GROUP, is_note, parse_key, tag_in, tenant_tag
+from kvledger.keys import FORMATS, SEED_GROUP, SIGNAL_GROUP, TEST_GROUP, is_note, parse_key, tag_in, tenant_tag
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient
@@ -78,7 +78,7 @@ def by_namespace(keys: Iterable[str], tags: Sequence[str] = ("",)) -> tuple[dict
         if parsed is None or parsed.group == TEST_GROUP:
             others += 1
             continue
-        if parsed.group == SEED_GROUP:  # kvledger's, but of no namespace
+        if parsed.group in (SEED_GROUP, SIGNAL_GROUP):  # kvledger's, but of no namespace
             continue
         if tag and tag_in(parsed.namespace) not in tags:
             others += 1

@@ -1,11 +1,12 @@
 """The name of a block. `keys.py` makes the keys of the block's objects from it.
 
-A name is vLLM's hash of the block, with three additions: the content of the request's adapter, the next tokens if a draft model
-reads them, and the number of the cache group if the model has several groups.
+A name is vLLM's hash of the block, with four additions: the content of the request's adapter, the next tokens if a draft model
+reads them, the request's label (`labels.py`), and the number of the cache group if the model has several groups.
 """
 
 import hashlib
 from collections.abc import Callable, Sequence
+from operator import methodcaller
 from typing import TYPE_CHECKING
 
 from kvledger.cache.block_order import Woven
@@ -15,6 +16,7 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import Media
 from kvledger.identity.unhashed import is_unshared
 from kvledger.keys import mark
+from kvledger.labels import NO_LABEL, Label
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -71,12 +73,19 @@ def piece_names(plan: GroupPlan, hashes: Sequence[bytes], ahead: Sequence[bytes]
 class BlockNames:
     """What the blocks of requests are called in the store. Without `media`, the names that callers give to media are trusted."""
 
-    def __init__(self, plan: GroupPlan, adapters: Adapters, media: Media | None = None) -> None:
+    def __init__(
+        self,
+        plan: GroupPlan,
+        adapters: Adapters,
+        media: Media | None = None,
+        label_of: Callable[["Request"], Label] = lambda _: NO_LABEL,
+    ) -> None:
         self.are_withheld = False
         """No block has a name, because nothing tells what the model does with a request."""
         self._plan = plan
         self._adapters = adapters
         self._media = media
+        self._label_of = label_of
         self._hashes_are_names = not plan.ahead and [g.block_size for g in plan.groups] == [plan.hash_block_size]
 
     def note(self, request: "Request") -> None:
@@ -99,18 +108,28 @@ class BlockNames:
     def of_pieces(self, request: "Request") -> NameOf | None:
         """Names the request's pieces; None if the request's blocks must not be shared."""
         hashes = self.hashes(request)
-        return None if hashes is None else piece_names(self._plan, hashes, self._ahead(request, hashes))
+        if hashes is None:
+            return None
+        return piece_names(self._plan, self.labelled(request, hashes), self._ahead(request, hashes))
 
     def of(self, request: "Request") -> Sequence[bytes] | None:
         """One name per complete block that has a hash; None if the request's blocks must not be shared."""
         hashes = self.hashes(request)
-        if hashes is None or self._hashes_are_names:
-            return hashes
-        return group_names(self._plan, hashes, self._ahead(request, hashes))
+        if hashes is None:
+            return None
+        labelled = self.labelled(request, hashes)
+        return labelled if self._hashes_are_names else group_names(self._plan, labelled, self._ahead(request, hashes))
+
+    def labelled(self, request: "Request", hashes: Sequence[bytes]) -> Sequence[bytes]:
+        """These hashes, each with the request's label behind it."""
+        label = self._label_of(request)
+        return hashes if label == NO_LABEL else Mapped(methodcaller("__add__", label.suffix), hashes)
 
     def _ahead(self, request: "Request", hashes: Sequence[bytes]) -> Sequence[bytes] | None:
         plan = self._plan
-        return with_next_tokens(hashes, request, plan.hash_block_size, plan.ahead) if plan.ahead else None
+        if not plan.ahead:
+            return None
+        return self.labelled(request, with_next_tokens(hashes, request, plan.hash_block_size, plan.ahead))
 
 
 def named_tokens(plan: GroupPlan, request: "Request") -> int:

@@ -16,6 +16,7 @@ from kvledger.runtime.faults import Faults
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.confirmed import ConfirmedBlocks
 from kvledger.scheduler.no_local_cache import NumberedMedia
+from kvledger.scheduler.request_labels import RequestLabels
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.write_policy import writes_back
 from kvledger.settings.storage import Storage
@@ -48,7 +49,8 @@ class Context:
         media = None if self.settings.trust_media_names else Media(faults)
         if self.engine.facts.numbers_media:
             media = NumberedMedia(faults)
-        self.names = BlockNames(self.plan, self.adapters, media)
+        self.labels = RequestLabels(self.settings.max_age_s, self.options, faults)
+        self.names = BlockNames(self.plan, self.adapters, media, self.labels.of)
         self.blocks = Blocks(self.plan, self.engine)
         self.confirmed = ConfirmedBlocks(self.blocks, faults)
         steps_in_flight = self.engine.facts.steps_in_flight

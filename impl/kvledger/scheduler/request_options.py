@@ -25,6 +25,7 @@ MAX_KEEP_S = 3600.0
 _KINDS: dict[str, Any] = {
     "load": bool,
     "store": bool,
+    "disk": bool,
     "max_store_tokens": int,
     "keep": bool,
     "shared_prefix_tokens": int,
@@ -42,6 +43,8 @@ class RequestOptions:
     """Whether hits in the store are used. vLLM's own prefix cache is, in any case."""
     store: bool = True
     """Whether blocks of this request are stored. Another request with the same tokens may save them."""
+    disk: bool = True
+    """Whether these blocks may reach a disk. If not, they have keys of their own (`Label.in_memory`)."""
     max_store_tokens: int = sys.maxsize
     """Only whole blocks within so many leading tokens are stored."""
     keep: bool = False

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from kvledger.cache.groups import Piece
 from kvledger.identity.names import final_tokens, named_tokens
+from kvledger.labels import without_label
 from kvledger.protocol import NO_BLOCK, Job, Released, Settled
 from kvledger.protocol.ledger import ReadBlocks
 from kvledger.scheduler.admissions import Admissions
@@ -55,6 +56,7 @@ class Saves:
         self.blocks = context.blocks
         self.names = context.names
         self.options = context.options
+        self.labels = context.labels
         self.confirmed = context.confirmed
         self.observer = context.observer
         self.engine = context.engine
@@ -202,9 +204,12 @@ class Saves:
         return admission.resumed < end and bool(request.num_computed_tokens < request.num_prompt_tokens)
 
     def _wants_end(self, request: "Request", end: int) -> bool:
-        if not self.saves_ends or end % self.plan.hit_unit or not self.confirmed.may_save(request):
+        if not self.saves_ends or end % self.plan.hit_unit or not self._may_save(request):
             return False
         return self._left_to_prefill(request) < end <= self.most_tokens(request)
+
+    def _may_save(self, request: "Request") -> bool:
+        return self.confirmed.may_save(request) and not self.labels.is_over(self.labels.of(request))
 
     def saves_prompt(self, request: "Request") -> bool:
         """Whether this engine may save the request's whole prompt."""
@@ -313,7 +318,7 @@ class Saves:
         """The request's blocks, with `NO_BLOCK` for those not to save, and their names. None if it may save nothing."""
         request = admission.request
         names = self.names.of(request)
-        if names is None or not self.confirmed.may_save(request):
+        if names is None or not self._may_save(request):
             return None
         tables = self._windows.tables(admission)
         if self.plan.recurrent:
@@ -334,10 +339,13 @@ class Saves:
     def _note_names(
         self, admission: Admission, table: Sequence[int], names: Sequence[bytes], first: int, last: int
     ) -> None:
-        """Name the blocks in `table[first:last]` that the request itself has computed or loaded."""
+        """Name the blocks in `table[first:last]` that the request itself has computed or loaded.
+
+        The label is left out, because a request of a later period may save these blocks, too.
+        """
         if admission.first_own is not None:
             first = max(first, admission.first_own)
-            self.confirmed.marks.note_names(table[first:last], names[first:last])
+            self.confirmed.marks.note_names(table[first:last], list(map(without_label, names[first:last])))
 
     def _without_other_drafts(
         self, table: Sequence[int], names: Sequence[bytes], first: int, last: int
@@ -345,7 +353,7 @@ class Saves:
         """The table, with `NO_BLOCK` for each block in `table[first:last]` that its writer has not given this name."""
         if last <= first:
             return table
-        hit = zip(table[first:last], names[first:last], strict=True)
+        hit = zip(table[first:last], map(without_label, names[first:last]), strict=True)
         fitting = [block_id if self.confirmed.marks.has_name(block_id, name) else NO_BLOCK for block_id, name in hit]
         return [*table[:first], *fitting, *table[last:]]
 

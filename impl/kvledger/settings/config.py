@@ -592,6 +592,29 @@ class Settings:
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )
+    max_age_s: int | None = setting(
+        None,
+        config_values.optional(config_values.count(at_least=10, at_most=366 * 86_400)),
+        "The age in seconds after which stored KV is no longer loaded from any tier, and is removed. Set it to the same "
+        "value on all engines, from 10 s to a year. By default, KV stays until it is evicted.",
+        group=Group.STORAGE,
+        hits=Hits.LOST_IF_LOW,
+    )
+    fair_disk: bool = setting(
+        False,
+        config_values.flag,
+        "Makes a full disk tier evict from the customers (`cache_salt`) that have the most KV in it, so that one "
+        "customer's flood cannot displace the others.",
+        group=Group.STORAGE,
+        hits=Hits.KEPT,
+    )
+    retention_fields: bool = setting(
+        False,
+        config_values.flag,
+        "Makes the server honor OpenAI's `prompt_cache_retention` and Anthropic's `cache_control`.",
+        group=Group.STORAGE,
+        hits=Hits.KEPT,
+    )
     shutdown_timeout_s: float = setting(
         10.0,
         config_values.seconds(),

@@ -13,7 +13,8 @@ def disk_tier(storage: Storage) -> DiskTier | None:
     """The disk tier, if there is one. Does not touch the disk."""
     if storage.disk_dir is None:
         return None
-    return DiskTier(folder_path(storage.disk_dir), storage.settings.disk_size, default_size=storage.default_disk_size)
+    settings, root = storage.settings, folder_path(storage.disk_dir)
+    return DiskTier(root, settings.disk_size, default_size=storage.default_disk_size, is_fair=settings.fair_disk)
 
 
 KINDS: list[Callable[[Storage, Join], Tier | None]] = [

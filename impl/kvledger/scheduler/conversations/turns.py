@@ -103,7 +103,9 @@ class Turns:
             return None
         stored = request.num_tokens if self.decoded else request.num_prompt_tokens
         tokens = min(tokens, stored, named_tokens(plan, request))
-        turn = Turn(plan=plan, hashes=hashes, names=names, name_of=name_of, tokens=tokens)
+        turn = Turn(
+            plan=plan, hashes=self._names.labelled(request, hashes), names=names, name_of=name_of, tokens=tokens
+        )
         if not plan.slides:
             return turn
 

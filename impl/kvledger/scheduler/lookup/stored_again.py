@@ -1,5 +1,5 @@
 """Loaded blocks that must be stored again, because only a lower tier has them, or only an outdated form: format 1, the old
-secret, or a tenantless key.
+secret, or a key without its tenant or its label.
 
 It also tells the operator how many such blocks are still loaded. Model: `StoresAgain` of `DiskTier`.
 """
@@ -45,7 +45,7 @@ class StoredAgain:
         forms = {p: Form(*job.forms[p]) for p in arrived if job.forms}
         retired = {p for p, form in forms.items() if form.object_format == RETIRED}
         of_old_secret = {p for p, form in forms.items() if form.has_old_secret}
-        tenantless = {p for p, form in forms.items() if form.is_tenantless}
+        outdated = {p for p, form in forms.items() if form.is_outdated}
         read_only = {p: tier for p in arrived if places and (tier := places[p].tier) and not tier.is_writable}
         only_below = {p for p in arrived if places and places[p].tier and not places[p].form} - job.copy_up
         if retired:
@@ -54,7 +54,7 @@ class StoredAgain:
             self._meter.add(metrics.OLD_SECRET_BLOCKS, len(of_old_secret))
         if self._upgrades:
             self._count_upgrade(sum(not tier.is_disk for tier in read_only.values()), len(arrived), now)
-        return [job.hashes[p] for p in sorted(retired | of_old_secret | tenantless | only_below | read_only.keys())]
+        return [job.hashes[p] for p in sorted(outdated | only_below | read_only.keys())]
 
     def _count_format_1(self, blocks: int) -> None:
         self._meter.add(metrics.FORMAT_1_BLOCKS, blocks)

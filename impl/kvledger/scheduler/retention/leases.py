@@ -17,7 +17,7 @@ class Leases:
         self._exists = exists
         self._keys = keys
         self._epoch = epoch
-        self._forms = keys.forms(shards)
+        self._forms = keys.forms_of_all_blocks(shards)
         self._seen_as: dict[bytes, Form] = {}
         self.found: set[bytes] = set()
         """Blocks that the store had at the last question."""
@@ -25,14 +25,14 @@ class Leases:
     def search(self, names: Collection[bytes]) -> None:
         """Lease these blocks, whichever engine has stored them.
 
-        A block of the old secret, or with a tenantless key, is searched again. A save may have stored it under the engine's own
-        key, and that object must stay.
+        A block in an outdated form, such as that of the old secret, is searched again. A save may have stored it under
+        the engine's own key, and that object must stay.
         """
         left = [name for name in names if name not in self.found]
-        if outdated := {form for form in self._forms if form.has_old_secret or form.is_tenantless}:
-            left += [name for name in names if name in self.found and self._seen_as.get(name) in outdated]
+        outdated = {form for form in self._forms if form.is_outdated}
+        left += [name for name in names if name in self.found and self._seen_as.get(name) in outdated]
         for form in self._forms:
-            found = set(self._lease(left, form))
+            found = set(self._lease(list(filter(form.may_hold, left)), form))
             left = [name for name in left if name not in found]
             self._seen_as.update(dict.fromkeys(found, form))
             self.found.update(found)

@@ -55,9 +55,16 @@ class DiskTier(Tier):
     setting = "disk_dir"
 
     def __init__(
-        self, root: Path, size: int | None = None, *, default_size: int | None = None, is_checked: bool = True
+        self,
+        root: Path,
+        size: int | None = None,
+        *,
+        default_size: int | None = None,
+        is_checked: bool = True,
+        is_fair: bool = False,
     ) -> None:
         self.root = root
+        self.is_fair = is_fair
         self.place = str(root)
         self._for_questions = Helpers()  # a rank in this process may keep the other helpers busy
         self.distance = Distance(root)

@@ -1,0 +1,45 @@
+"""The times that follow from `max_age_s`. No clock, thread or store.
+
+A key must not depend on the exact time, or no two requests would share it. So time is cut into *periods*, and all of a customer's
+requests within one period get the same deadline. That is `max_age_s` after the period's beginning, so no block is older by then.
+
+    begin                                  end of the period      last use      deadline
+      |------------ requests arrive ------------|--- they may wait ---|-- clocks --|
+                                                |<------------- grace ----------->|
+"""
+
+from kvledger.labels import LAST_TIME, Label
+
+PHASES = 32
+"""The customers' periods end at so many different times. More would tell more of a salt to whoever sees its deadline."""
+GRACE_SHARE = 16
+SKEW_S = 2
+"""Clocks may differ by so much without a fault."""
+SWEEPS_PER_GRACE, LONGEST_PAUSE_S = 4, 600
+
+
+def grace_s(max_age_s: int) -> int:
+    return max(1, max_age_s // GRACE_SHARE)
+
+
+def sweep_every_s(max_age_s: int) -> int:
+    """So often that a clock which is ahead shows before it has used up the half of the grace that is left for clocks."""
+    return min(max(1, grace_s(max_age_s) // SWEEPS_PER_GRACE), LONGEST_PAUSE_S)
+
+
+def dated(label: Label, now: float, max_age_s: int) -> Label:
+    """The label with the times of a request that arrives now."""
+    period_s = max_age_s - grace_s(max_age_s)
+    phase_s = int(label.customer or "0", 16) % PHASES * period_s // PHASES
+    begin = min(max(0, int(now) - (int(now) - phase_s) % period_s), LAST_TIME - max_age_s)
+    return label._replace(begin=begin, deadline=begin + max_age_s)
+
+
+def end_of_period(label: Label) -> float:
+    """From then on, new requests get other keys. Infinite without a deadline."""
+    return label.deadline - grace_s(label.deadline - label.begin) if label.deadline else float("inf")
+
+
+def last_use(label: Label) -> float:
+    """From then on, no load and no save begins. Infinite without a deadline."""
+    return (end_of_period(label) + label.deadline) / 2
