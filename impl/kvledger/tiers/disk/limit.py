@@ -57,11 +57,12 @@ class Limit:
     `size` holds if the tier has no limit yet. This class is thread-safe, and each method may raise OSError.
     """
 
-    def __init__(self, top: str, access: Access, size: int | None, distance: Distance) -> None:
+    def __init__(self, top: str, access: Access, size: int | None, distance: Distance, *, is_fair: bool) -> None:
         self._top = top
         self._access = access
         self._size = size
         self._distance = distance
+        self._is_fair = is_fair
         self.candidates = Candidates()
         self._quota = 0
         self._quota_until = -math.inf

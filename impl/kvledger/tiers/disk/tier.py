@@ -84,7 +84,7 @@ class DiskTier(Tier):
 
     @cached_property
     def _limit(self) -> Limit:
-        return Limit(self._top, self._access, self.given_size or self.default_size, self.distance)
+        return Limit(self._top, self._access, self.given_size or self.default_size, self.distance, is_fair=self.is_fair)
 
     def open(self) -> list[str]:
         """Create the directory if need be, and set the tier's limit. This looks at no object's file."""
