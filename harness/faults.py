@@ -173,8 +173,11 @@ class FaultyStore(ForwardingClient):
     def remove_unused(self, keys: list[str]) -> list[int]:
         return self._run("remove", self._inner.remove_unused, keys)
 
-    def remove_by_prefix(self, prefix: str, *further: str, force: bool = False) -> int:
-        return sum(self._inner.remove_by_prefix(one, force=force) for one in (prefix, *further))
+    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
+        return self._inner.remove_by_prefix(prefix, force=force)
+
+    def remove_matching(self, pattern: str, *, force: bool = False) -> int:
+        return self._inner.remove_matching(pattern, force=force)
 
     def health(self) -> int:
         return self._inner.health()

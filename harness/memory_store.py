@@ -1,6 +1,7 @@
 """A store client whose store is a dict. It has no faults: `faults.FaultyStore` adds them."""
 
 import ctypes
+import re
 from collections.abc import Iterable
 
 from kvledger.mooncake.client import HEALTHY, Location, StoreClient
@@ -70,9 +71,12 @@ class MemoryStore(StoreClient):
     def remove_unused(self, keys: list[str]) -> list[int]:
         return self.remove(keys)
 
-    def remove_by_prefix(self, prefix: str, *further: str, force: bool = False) -> int:
+    def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
+        return self.remove_matching(f"^{re.escape(prefix)}", force=force)
+
+    def remove_matching(self, pattern: str, *, force: bool = False) -> int:
         del force
-        return len(self.remove([key for key in self.objects if key.startswith((prefix, *further))]))
+        return len(self.remove([key for key in self.objects if re.search(pattern, key)]))
 
     def register(self, ptr: int, size: int) -> None:
         self.registered[ptr] = size

@@ -61,6 +61,9 @@ READS = {
 FORMATS = {f"kvl{number}": number for number in (*READS, HIDDEN)}
 """How a key begins."""
 
+KEY_END = "@r[0-9]+(?:of[0-9]+)?@g[0-9]+@[0-9a-f]+$"
+"""A pattern for what follows the label in a key."""
+
 WITH_SECRET = " with secret "
 """Stands before each secret's fingerprint in `KeySpace.agreement`."""
 
@@ -86,6 +89,16 @@ SIGNAL_GROUP = 1006
 def log_seed_key(digits: str) -> str:
     """The note that a seed begins with these hex digits. All engines of a store share it, whatever their namespace."""
     return f"kvl{CHECKED}@records@r0@g{SEED_GROUP}@{len(digits):02x}{digits:0<62}"
+
+
+def signal_key(topic: str, label: labels.Label) -> str:
+    """The key of a signal, which belongs to no namespace. It has format 4, because no store client renames such a key."""
+    return f"kvl{ENCRYPTED}@{topic}{label.field}@r0@g{SIGNAL_GROUP}@{bytes(32).hex()}"
+
+
+def forget_signal(label: labels.Label) -> str:
+    """The signal that this customer is being forgotten; without a customer, that somebody is."""
+    return signal_key("forget", label)
 
 
 def group_in(key: str) -> int:

@@ -47,8 +47,8 @@ def test_a_prompt_is_stored_again_after_the_namespace_was_cleared(store, engines
 
     spaces, _ = stored.by_namespace(before)
     (space,) = spaces.values()
-    prefixes = stored.key_prefixes(space.name, [""])
-    assert stored.remove_until(engine.clients["rank0"], prefixes, lambda gone: gone >= len(before), 30.0) == len(before)
+    pattern = stored.key_pattern(space.name, [""])
+    assert stored.remove_until(engine.clients["rank0"], pattern, lambda gone: gone >= len(before), 30.0) == len(before)
     assert not set(list_keys(store.metrics_port)) & set(before)
     serve(engine, PROMPT)  # finds the loss
     engine.serve("stores again", PROMPT)

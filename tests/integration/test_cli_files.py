@@ -281,7 +281,7 @@ class TestReadOnly:
     def test_clear_takes_the_rest_and_fails_only_if_files_stay(self, folder, view, tmp_path, flags, has_namespace):
         other = DiskTier(shutil.copytree(folder.root, tmp_path / "other"))
         if not has_namespace:
-            folder.clear(OURS.prefix())
+            folder.clear(lambda key: key.startswith(OURS.prefix()))
         result = kvledger("clear", "team@ns", "--yes", *flags, "--disk-dir", view, "--disk-dir", other.root)
         assert (result.exit_code, len(keys_in(other))) == (int(has_namespace), 3)
         assert (f"3 files stay in the read-only disk tier {view}" in result.output) == has_namespace

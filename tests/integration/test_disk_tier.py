@@ -170,7 +170,7 @@ class TestUse:
         folder.write("kvl2@other@r0@g0@00", memoryview(bytes(1 << 20)), 1 << 20)
         serve(engine, chat)
         assert len(set(touched)) == 100
-        folder.clear("")
+        folder.clear(bool)
         serve(engine, chat)
         assert len(keys_in(folder)) == 100, "fresh marks hide no missing files"
 

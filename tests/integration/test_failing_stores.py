@@ -78,7 +78,7 @@ class RemoteWithDisk(Remote):
     def hits_in_store(self):
         prompts = self.new_prompts()
         save(self.engine, prompts)
-        DiskTier(self.path / "disk").clear("")
+        DiskTier(self.path / "disk").clear(bool)
         return hits(self.engine, prompts)
 
 

@@ -74,7 +74,7 @@ def uses_memory(engine, rng, folder):
     prompt = rng.choices(range(100, 400), k=TURN_TOKENS + 1)
     serve(engine, [prompt])
     engine.await_files()
-    folder.clear("")
+    folder.clear(bool)
     return serve(engine, [prompt]) == [TURN_TOKENS]
 
 

@@ -151,15 +151,6 @@ def test_removing_by_prefix_takes_exactly_the_prefix(shared: MooncakeClient, mem
         shared.remove_by_prefix("")
 
 
-def test_one_removal_takes_several_prefixes(shared: MooncakeClient, memory: Memory, store: LocalStore) -> None:
-    keys = ["first.1", "second|1", "not second|1", "firstx1", "second"]
-    assert shared.put(keys, [[memory.address]] * 5, [[8]] * 5) == [0] * 5
-    with pytest.raises(StoreError, match="empty prefix"):
-        shared.remove_by_prefix("first.", "")
-    assert shared.remove_by_prefix("first.", "second|") == 2
-    assert set(list_keys(store.metrics_port)).intersection(keys) == set(keys[2:])
-
-
 def test_a_preferred_segment_is_passed_on(settings: ClientSettings, store: LocalStore) -> None:
     connected = connect(external(store.master_address, preferred_segment="here:1"), segment_bytes=MIB * 16)
     try:

@@ -328,7 +328,7 @@ class TestWhatOthersSee:
         engine.clients["rank0"].remove_by_prefix("kvl", force=True)  # of other tests
         assert serve_all(engine) == NO_HIT
         search()
-        folder.clear("")
+        folder.clear(bool)
         assert serve_all(engine) == ALL_HIT
         search()
         empty_memory(engine)

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import repeat
+from operator import methodcaller
 from typing import NamedTuple
 
 import pytest
@@ -231,13 +232,13 @@ def a_demoted_object_stays_while_there_is_room(start):
     assert tier.has_each([A, B]) == [True, False]
 
 
-def a_clear_takes_exactly_its_prefix(start):
+def a_clear_takes_exactly_the_selected_keys(start):
     similar = [A.replace("a_", "ab"), A.replace("a_", "A_"), A.replace(".*", "x"), A.replace("@ns@", "@ns2@")]
     tier = start({key: content(key) for key in [A, B, *similar]})
-    prefixes = ("kvl0@absent@", SPACE.prefix(), A)
-    assert tier.keys(prefixes) == {A, B}
+    selects = methodcaller("startswith", SPACE.prefix())
+    assert tier.keys(selects) == {A, B}
     with tier.clearing():
-        assert tier.clear(*prefixes) == 2
+        assert tier.clear(selects) == 2
     assert sorted(entry[:2] for entry in tier.entries()) == sorted((key, 100) for key in similar)
 
 
@@ -267,7 +268,7 @@ WRITES = [
     an_empty_object_exists,
     racing_writers_leave_one_whole_object,
     a_demoted_object_stays_while_there_is_room,
-    a_clear_takes_exactly_its_prefix,
+    a_clear_takes_exactly_the_selected_keys,
     a_clear_that_claims_to_be_final_keeps_copies_out,
 ]
 CASES = {
@@ -368,9 +369,10 @@ class DropsEmptyObjects(Database):
 
 
 class ClearsByPattern(Database):
-    def clear(self, *prefixes):
+    def clear(self, selects):
+        keys = self.keys(selects)
         with self._transaction() as database:
-            return database.executemany("DELETE FROM objects WHERE key LIKE ? || '%'", zip(prefixes)).rowcount
+            return database.executemany("DELETE FROM objects WHERE key LIKE ?", zip(keys)).rowcount
 
 
 class ClaimsALock(Database):
@@ -386,7 +388,7 @@ WRONG = {
     NeverRemoves: a_removal_takes_only_its_object_and_may_be_repeated,
     WritesWholeRows: a_write_reaches_other_processes_and_names_the_new_objects,
     DropsEmptyObjects: an_empty_object_exists,
-    ClearsByPattern: a_clear_takes_exactly_its_prefix,
+    ClearsByPattern: a_clear_takes_exactly_the_selected_keys,
     ClaimsALock: a_clear_that_claims_to_be_final_keeps_copies_out,
 }
 

@@ -55,10 +55,6 @@ class Database(Tier):
         with self._transaction() as database:
             return [Entry(*row) for row in database.execute("SELECT key, length(data) FROM objects")]
 
-    def clear(self, *prefixes: str) -> int:
-        with self._transaction() as database:
-            return database.executemany("DELETE FROM objects WHERE instr(key, ?) = 1", zip(prefixes)).rowcount
-
 
 @contextlib.contextmanager
 def database_file(folder: Path) -> Iterator[Path]:

@@ -74,7 +74,7 @@ class Tiers:
             "cli.masters.list_keys": self._list_keys,
             "cli.clearing.list_keys": self._list_keys,
             "cli.masters.tenants_if_told": lambda _: None,
-            "cli.clearing.capacities": lambda _: {},
+            "cli.leftovers.capacities": lambda _: {},
             # On a busy host the folder would seem distant, and would get further threads.
             "tiers.disk.distance.Distance.in_flight": lambda *_: 1,
             # A search of all 256 subfolders would take most of a test's time.

@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from kvledger import labels
 from kvledger.errors import StoreError
 from kvledger.keys import FORMATS, SEED_GROUP, SIGNAL_GROUP, TEST_GROUP, is_note, parse_key, tag_in, tenant_tag
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
-from kvledger.mooncake.native import MooncakeClient
+from kvledger.mooncake.native import MooncakeClient, escaped
 from kvledger.runtime.clock import running_time
 from kvledger.settings.config import Settings
 from kvledger.settings.storage import ClientSettings
@@ -140,26 +141,26 @@ def read_back(client: StoreClient, size_of: dict[str, int]) -> list[str]:
     return lost
 
 
-def key_prefixes(namespace: str, tags: Iterable[str]) -> tuple[str, ...]:
-    """How the namespace's keys begin, in each format and with each `tenant_tag`."""
-    # A shard ("r0") follows the namespace. Without the "r", a cache prefix would select all of its namespaces.
-    return tuple(f"{start}@{namespace}{tag}@r" for tag in dict.fromkeys(tags) for start in FORMATS)
+def key_pattern(namespace: str, tags: Iterable[str]) -> str:
+    """A regular expression for the namespace's keys, in each format, with each `tenant_tag` and with any label."""
+    # A shard ("r0") follows. Without the "r", a cache prefix would select all of its namespaces.
+    return f"^(?:{'|'.join(FORMATS)})@{escaped(namespace)}(?:{'|'.join(tags)}){labels.FIELD}@r"
 
 
-def remove(client: MooncakeClient, prefixes: Sequence[str], *, force: bool) -> int:
-    """Remove the objects whose keys begin so, with `force` also those that have a lease. Returns how many were removed.
+def remove(client: StoreClient, pattern: str, *, force: bool) -> int:
+    """Remove the objects whose keys match, with `force` also those that have a lease. Returns how many were removed.
 
     Raises:
         StoreError: the store refuses.
     """
-    if (count := client.remove_by_prefix(*prefixes, force=force)) < 0:
+    if (count := client.remove_matching(pattern, force=force)) < 0:
         raise StoreError("remove_by_regex", count, "see the master's log")
     return count
 
 
 def remove_until(
     client: MooncakeClient,
-    prefixes: Sequence[str],
+    pattern: str,
     is_done: Callable[[int], bool],
     timeout_s: float,
     *,
@@ -171,7 +172,7 @@ def remove_until(
     """
     deadline, removed = running_time() + timeout_s, 0
     while True:
-        removed += remove(client, prefixes, force=force)
+        removed += remove(client, pattern, force=force)
         if is_done(removed) or running_time() >= deadline:
             return removed
         time.sleep(min(CLEAR_PAUSE_S, max(0.0, deadline - running_time())))

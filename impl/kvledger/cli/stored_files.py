@@ -5,7 +5,6 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from kvledger.cli.stored import key_prefixes, tags_read_by
 from kvledger.errors import ConfigError
 from kvledger.keys import CHECKED, FORMATS, PACKED
 from kvledger.local_store import known_disk_tiers, migration, restart
@@ -18,7 +17,7 @@ from kvledger.settings.paths import folder_path
 from kvledger.settings.storage import Storage
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.disk.tier import DiskTier
-from kvledger.tiers.interface import Rows, Tier
+from kvledger.tiers.interface import Rows, Selects, Tier
 from kvledger.tiers.kinds import tiers_of
 
 CLOSE_WAIT_S = 5.0
@@ -99,7 +98,6 @@ class Files:
         self, roots: Sequence[Path], missing: Sequence[Path], others: Sequence[Tier], settings: Settings
     ) -> None:
         self._tenant_id = settings.tenant_id
-        self._tags = tags_read_by(settings)
         self.disk_tiers = [DiskTier(root, is_checked=False) for root in roots]
         self.tiers = [*self.disk_tiers, *others]
         for disk in self.disk_tiers:  # `open` would make the folder
@@ -123,16 +121,16 @@ class Files:
             with _told(tier):
                 self.sizes.update((entry.key, entry.size) for entry in tier.entries())
 
-    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
-        """The keys that begin so. That is much faster than `scan`."""
+    def keys(self, selects: Selects) -> set[str]:
+        """The selected keys. That is much faster than `scan`."""
         found: set[str] = set()
         for disk in self.disk_tiers:
             with _told(disk):
                 old = (stored.key for _, stored in migration.old_objects(disk.root, self._tenant_id))
-                found.update(key for key in old if key.startswith(prefixes))
+                found.update(filter(selects, old))
         for tier in self.tiers:
             with _told(tier):
-                found |= tier.keys(prefixes)
+                found |= tier.keys(selects)
         return found
 
     def is_broken(self, key: str) -> bool:
@@ -165,28 +163,26 @@ class Files:
                         self.unlocked.append(tier)
             yield
 
-    def remove(self, namespace: str) -> int:
-        """Delete the namespace's files, and return their number. Call this within `clearing`."""
-        prefixes = key_prefixes(namespace, self._tags)
+    def remove(self, selects: Selects, in_buckets: Selects) -> int:
+        """Delete the selected files, and return their number. Call this within `clearing`.
+
+        A bucket of Mooncake names its objects' tenant. So `in_buckets` also selects tenantless keys, which are the tenant's own.
+        """
         removed = 0
         for tier in self.writable:
             with _told(tier):
-                if isinstance(
-                    tier, DiskTier
-                ):  # a bucket names its objects' tenant, so tenantless keys there are the tenant's own
-                    in_buckets = key_prefixes(namespace, [*self._tags, ""])
+                if isinstance(tier, DiskTier):
                     removed += migration.remove_old_objects(tier.root, in_buckets, self._tenant_id)
-                removed += tier.clear(*prefixes)
+                removed += tier.clear(selects)
         return removed
 
-    def staying(self, namespace: str) -> dict[str, set[str]]:
-        """The namespace's keys in each read-only tier that has some."""
-        prefixes = key_prefixes(namespace, self._tags)
+    def staying(self, selects: Selects) -> dict[str, set[str]]:
+        """The selected keys in each read-only tier that has some."""
         found = {}
         for tier in self.tiers:
             if tier not in self.writable:
                 with _told(tier):
-                    if keys := tier.keys(prefixes):
+                    if keys := tier.keys(selects):
                         found[tier.place] = keys
         return found
 

@@ -4,7 +4,7 @@ import logging
 import threading
 import time
 
-from kvledger.expiry.periods import SKEW_S
+from kvledger.expiry.periods import LEAST_TOLERANCE_S
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.faults import Faults
 
@@ -32,7 +32,7 @@ class DeadlineClock:
             if back_s <= 0 or steady > self._agreed_at + self._max_age_s:
                 self._offset_s, self._agreed_at, self._is_reported = wall - steady, steady, False
                 return wall
-            if back_s > SKEW_S and not self._is_reported:
+            if back_s > LEAST_TOLERANCE_S and not self._is_reported:
                 self._is_reported, self._agreed_at = True, steady
                 meaning = (
                     f"this host's clock was set back by {back_s:.0f} s. So KV expires that much earlier for the next "

@@ -13,18 +13,21 @@ from kvledger.labels import LAST_TIME, Label
 PHASES = 32
 """The customers' periods end at so many different times. More would tell more of a salt to whoever sees its deadline."""
 GRACE_SHARE = 16
-SKEW_S = 2
-"""Clocks may differ by so much without a fault."""
-SWEEPS_PER_GRACE, LONGEST_PAUSE_S = 4, 600
+LEAST_TOLERANCE_S, LONGEST_PAUSE_S = 2, 600
 
 
 def grace_s(max_age_s: int) -> int:
     return max(1, max_age_s // GRACE_SHARE)
 
 
+def tolerance_s(max_age_s: int) -> int:
+    """By how much clocks may differ without a fault."""
+    return max(LEAST_TOLERANCE_S, grace_s(max_age_s) // 4)
+
+
 def sweep_every_s(max_age_s: int) -> int:
-    """So often that a clock which is ahead shows before it has used up the half of the grace that is left for clocks."""
-    return min(max(1, grace_s(max_age_s) // SWEEPS_PER_GRACE), LONGEST_PAUSE_S)
+    """The tolerance and this pause make half of the grace. So a clock that is ahead shows before it can extend a block's use."""
+    return min(max(1, grace_s(max_age_s) // 4), LONGEST_PAUSE_S)
 
 
 def dated(label: Label, now: float, max_age_s: int) -> Label:

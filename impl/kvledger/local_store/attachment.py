@@ -202,6 +202,7 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bo
         disk_dir=None if role == "check" else _own_disk_dir(settings),
         disk_size=settings.disk_size,
         shares_folder=role == "service",
+        max_age_s=None if role == "check" else settings.max_age_s,
     )
     deadline = running_time() + _join_timeout_s(directory, settings)
     _drop_rpc_protocol()

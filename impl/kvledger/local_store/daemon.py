@@ -56,6 +56,7 @@ def joined(settings: Settings) -> Iterator[tuple[Store, SocketServer]]:
         with bounded(SCAN_TIMEOUT_S):
             store.open_disk()
             store.give_memory(settings.segment_bytes)
+        store.sweep(settings.max_age_s)
         listener = _take_host_socket(settings)
         if listener is not None:
             stack.enter_context(listener).listen(_WAITING)

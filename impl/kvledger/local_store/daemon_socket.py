@@ -137,7 +137,8 @@ class Request:
     no effect on a store that no engine has used yet, so a start that fails leaves no store behind.
 
     An attachment names its `disk_dir`, so that commands find that disk tier. Only `kvledger store` sets `shares_folder`, which
-    passes the disk tier on to engines that have none, in place of the one that the store was started with.
+    passes the disk tier on to engines that have none, in place of the one that the store was started with. After an
+    attachment with `max_age_s`, the store sweeps its memory and that disk tier, also when the engine has gone.
 
     "secret" asks for the local store's own secret. A store that has told nobody its secret yet takes the offered `secrets`.
     Any store takes them if the request `replaces_secret`.
@@ -151,6 +152,7 @@ class Request:
     disk_dir: str | None = None
     disk_size: int | None = None
     shares_folder: bool = False
+    max_age_s: int | None = None
     secrets: Sequence[str] = dataclasses.field(default=(), repr=False)
     """In hex."""
     replaces_secret: bool = False

@@ -21,6 +21,7 @@ from kvledger.mooncake.ssd_files import Bucket, StoredObject, buckets_in
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.tiers.disk import layout
 from kvledger.tiers.disk.tier import DiskTier
+from kvledger.tiers.interface import Selects
 
 logger = logging.getLogger(__name__)
 
@@ -63,15 +64,15 @@ def _belongs_to(tenant_id: str, stored: StoredObject) -> bool:
     return stored.tenant_id == tenant_id or (bool(tag) and f"{tag}@r" in stored.key)
 
 
-def remove_old_objects(root: Path, prefixes: tuple[str, ...], tenant_id: str = DEFAULT_TENANT) -> int:
-    """Delete each bucket that has an object whose key begins with one of the prefixes. Returns the number of these objects.
+def remove_old_objects(root: Path, selects: Selects, tenant_id: str = DEFAULT_TENANT) -> int:
+    """Delete each bucket that has a selected object. Returns the number of these objects.
 
     The buckets of a running SSD tier stay. Call this within `DiskTier.clearing`, and before `DiskTier.clear`.
     """
     removed = 0
     served = set(filter(ssd_folder.is_served, ssd_folder.folders_in(root)))
     for bucket, stored in old_objects(root, tenant_id):
-        if stored.key.startswith(prefixes) and bucket.data_path.parent not in served:
+        if selects(stored.key) and bucket.data_path.parent not in served:
             bucket.delete()
             removed += 1
     return removed

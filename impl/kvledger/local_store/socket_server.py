@@ -204,6 +204,7 @@ class SocketServer:
                 self._store.take_disk_tier(
                     os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder
                 )
+            self._store.sweep(request.max_age_s, request.disk_dir)
             logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 
 from kvledger.errors import ConfigError, StoreError
+from kvledger.expiry.sweep import Sweeps
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
     DaemonInfo,
@@ -20,10 +21,12 @@ from kvledger.local_store.memory_server import MemoryServer
 from kvledger.local_store.migration import migrate
 from kvledger.local_store.own_secret import OwnSecret
 from kvledger.local_store.owners import Host, Owners, local_store_owners, standalone_owners
+from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, unusable
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time
+from kvledger.runtime.faults import Faults
 from kvledger.runtime.times import (
     FLUSH_S,
 )
@@ -61,6 +64,7 @@ class Store:
         self._disk_dirs: set[str] = set()
         self._disk_dir, self._disk_size = settings.disk_dir, settings.disk_size
         """The disk tier that the local store passes on to engines that have none."""
+        self._sweeps = Sweeps(Faults("store"))
 
     def open_disk(self) -> None:
         """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
@@ -156,6 +160,16 @@ class Store:
             self._disk_dir, self._disk_size = name, size
             self.remember_settings(self.owners.segment_bytes)
 
+    def sweep(self, max_age_s: int | None, disk_dir: str | None = None) -> None:
+        """Remove expired objects from now on: from the memory, and from this disk tier or else the one that engines inherit."""
+        name = disk_dir or (self._disk_dir if self._settings.uses_local_store else None)
+        self._sweeps.add(max_age_s, self._client, [DiskTier(Path(name))] if name else [])
+
+    def _client(self) -> StoreClient:
+        if not (members := self.owners.members):
+            raise ConnectionError("the store has no memory now")
+        return members[0].client
+
     def master_has_ended(self) -> bool:
         return self.master is not None and self.master.poll() is not None
 
@@ -199,6 +213,7 @@ class Store:
 
     def end(self) -> None:
         """End the own master, and the memory then goes with this process; or leave the master of others."""
+        self._sweeps.close()
         self._flush()
         if self.master is not None:
             end_master(self.master)

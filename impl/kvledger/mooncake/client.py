@@ -97,6 +97,11 @@ class StoreClient(Protocol):
     def remove_by_prefix(self, prefix: str, *, force: bool = False) -> int:
         """Remove every object whose key starts so, except those being read or copied unless `force`. How many, or a code."""
 
+    def remove_matching(self, pattern: str, *, force: bool = False) -> int:
+        """Like `remove_by_prefix`, for each key in which this regular expression is found. The master looks at all keys."""
+        del pattern, force
+        return int(Code.INTERNAL_ERROR)
+
     def health(self) -> int:
         """0 healthy, 1 closed, 2 the master does not answer. Does not wait."""
 

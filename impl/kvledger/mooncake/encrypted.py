@@ -226,6 +226,10 @@ class EncryptedClient(StoreClient):
         """`prefix` must end with a whole field before the hash. The objects of all formats and secrets there are removed."""
         return self.inner.remove_by_prefix(self.cipher.names([prefix])[0].rpartition("@")[0] + "@", force=force)
 
+    def remove_matching(self, pattern: str, *, force: bool = False) -> int:
+        """The pattern meets the hidden names."""
+        return self.inner.remove_matching(pattern, force=force)
+
     def count_faults_in(self, faults: Faults) -> None:
         self.inner.count_faults_in(faults)
 

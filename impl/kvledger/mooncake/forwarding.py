@@ -54,5 +54,8 @@ class ForwardingClient(StoreClient):
     def put_empty(self, key: str) -> int:
         return self._call([key], lambda client: [client.put_empty(key)])[0]
 
+    def remove_matching(self, pattern: str, *, force: bool = False) -> int:
+        return self._call([pattern], lambda client: [client.remove_matching(pattern, force=force)])[0]
+
     def remove_unused(self, keys: list[str]) -> list[int]:
         return self._call(keys, lambda client: client.remove_unused(keys))

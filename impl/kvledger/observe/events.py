@@ -6,8 +6,12 @@ as removed once if a lookup or a load does not find it any more. The store itsel
 
 When vLLM empties its cache, it publishes `AllBlocksCleared`. Some routers then forget the store's blocks too, and others keep
 them. So every block is also told as removed. What is still stored is told again when it is loaded.
+
+With `max_age_s`, a block is told as removed when its period ends, because new requests then ask for other keys.
 """
 
+import math
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
@@ -19,6 +23,8 @@ from vllm.distributed.kv_events import MEDIUM_CPU, BlockRemoved, BlockStored
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from kvledger.cache.groups import Group, GroupPlan
+from kvledger.expiry.periods import end_of_period
+from kvledger.labels import label_of
 from kvledger.protocol import Job, Settled
 from kvledger.vllm_glue.compat import event_fields
 
@@ -40,6 +46,7 @@ class Told:
     def __init__(self, group: int, names: Sequence[bytes], hashes: Sequence[Any], at: float) -> None:
         self.group = group
         self.at = at
+        self.ends_at = end_of_period(label_of(names[0]))
         self._names = names
         self._hashes = hashes
 
@@ -106,6 +113,8 @@ class StoreEvents:
         self._described: dict[int, Sequence[Described]] = {}
         self._told: dict[bytes, Told] = {}  # oldest first
         self._events: list[BlockStored | BlockRemoved] = []
+        self._next_end = math.inf
+        """When the first period of a told block ends."""
 
     def begin(self, job: Job, request: "Request", indices: Sequence[int]) -> None:
         """A job is told to the ranks. `indices` says which of the request's blocks it has at each position, ascending."""
@@ -139,11 +148,16 @@ class StoreEvents:
         new = set(job.hashes).difference(self._told, [job.hashes[position] for position in bad])
         if not new or job.epoch != epoch:
             return
+        self._tell_ended()  # first, because a later period's block has the same hash in the events
+        if end_of_period(label_of(job.hashes[0])) <= time.time():
+            return
         if request is not None and indices:
             described = self.describe(request, indices, job.hashes)
         for run in described:
             for names, event in _parts_among(run, new):
-                self._told.update(dict.fromkeys(names, Told(event.group_idx, names, event.block_hashes, now)))
+                told = Told(event.group_idx, names, event.block_hashes, now)
+                self._told.update(dict.fromkeys(names, told))
+                self._next_end = min(self._next_end, told.ends_at)
                 self._events.append(event)
                 new.difference_update(names)
         self.gone(list(islice(self._told, max(0, len(self._told) - MOST_TOLD))), now)
@@ -190,11 +204,17 @@ class StoreEvents:
         for group, hashes in gone.items():
             self._events.append(BlockRemoved(block_hashes=hashes, group_idx=group, **self._labels))
 
+    def _tell_ended(self) -> None:
+        if self._next_end <= (now := time.time()):
+            self.gone([name for name, told in self._told.items() if told.ends_at <= now], math.inf)
+            self._next_end = min((told.ends_at for told in self._told.values()), default=math.inf)
+
     def reset(self, now: float) -> None:
         """`Reset`: nothing stored before is looked up any more."""
         self.gone(list(self._told), now)
 
     def take(self) -> list[BlockStored | BlockRemoved]:
         """What happened since the last time (vLLM hook `take_events`, after that of its local prefix cache)."""
+        self._tell_ended()
         events, self._events = self._events, []
         return events

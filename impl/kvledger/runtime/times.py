@@ -40,6 +40,11 @@ RENEW_S = 0.3 * LEASE_S
 STARVED_S = 3 * LEASE_S
 """If the store has no room for so long, kept blocks fill it: any other lease would have ended, and made room."""
 
+FORGET_POLL_S = 0.5
+"""The time between two looks of an engine with write-back for the signals of `kvledger forget`."""
+FORGET_SIGNAL_S = 4 * FORGET_POLL_S
+"""How long that command shows its signals. Saves that were on their way arrive meanwhile."""
+
 # -- shares of a setting ---------------------------------------------------
 
 ANSWER_SHARE = 0.125

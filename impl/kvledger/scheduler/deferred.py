@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from kvledger.labels import Label
 from kvledger.protocol.marks import Marks, Writer
 from kvledger.scheduler.blocks import Blocks
 from kvledger.scheduler.placement_hints import Home
@@ -21,7 +22,10 @@ class Origin:
 
     writer: Writer
     home: Home
+    label: Label
     events: "list[Described]" = field(default_factory=list)
+    is_forgotten: bool = False
+    """Whether `kvledger forget` has removed the customer since. Another thread sets this."""
 
 
 class DeferredSaves:
@@ -44,11 +48,15 @@ class DeferredSaves:
         self._hashes[block_id] = self._blocks.cached_as(block_id)
 
     def origin(self, block_id: int) -> Origin | None:
-        """None if the block has no note, has lost its hash, or is of old weights."""
+        """None if the block has no note, has lost its hash, is of old weights, or is a forgotten customer's."""
         origin = self._origins.get(block_id)
-        if origin is None or self._blocks.cached_as(block_id) != self._hashes[block_id]:
+        if origin is None or origin.is_forgotten or self._blocks.cached_as(block_id) != self._hashes[block_id]:
             return None
         return origin if self._marks.may_save(origin.writer) else None
+
+    def origins(self) -> set[Origin]:
+        """Any thread may call this."""
+        return set(self._origins.copy().values())
 
     def lacks(self, block_id: int, name: bytes) -> bool:
         """Whether the block needs a new note. A block without a hash is reused at once, so a note would come too late."""

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.samples import Sample
+from kvledger.expiry.sweep import Sweeps
 from kvledger.identity.rank_calls import may_discard_kv, name_of
 from kvledger.keys import KeySpace
 from kvledger.observe import state as cache_state
@@ -158,9 +159,13 @@ class SchedulerSide:
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
         self._upkeep = Upkeep(context, store, lookups, self._most_saved, saves_prompts=may_save and not decoded_only)
+        client = None if lookups is None else lookups.client
+        self._sweeps = Sweeps(context.faults)
+        disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
+        self._sweeps.add(self._settings.max_age_s, None if client is None else lambda: client, disks)
         self._write_back: WriteBack | None = None
         if context.writes_back:
-            self._write_back = WriteBack(context, self._requests, self._admissions, self._wake)
+            self._write_back = WriteBack(context, self._requests, self._admissions, self._wake, client)
         self.store_size_text = store.size
         # Write-back saves a prompt's end first, and vLLM's cache still has the beginning.
         self.save_limit = SaveLimit(context, 0 if context.writes_back else store.limiting_bytes, store.read_space)
@@ -723,6 +728,9 @@ class SchedulerSide:
         """End the lookup thread and its client, within a time limit."""
         deadline = real_time() + shutdown_budget_s(self._settings.shutdown_timeout_s)
         self._upkeep.close()
+        self._sweeps.close()
+        if self._write_back is not None:
+            self._write_back.close()
         self.save_limit.close()
         if self._lookups is not None:
             self._lookups.close(self._settings.shutdown_timeout_s)

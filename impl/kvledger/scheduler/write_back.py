@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from kvledger.margin import LEAST_SHARE, faded, margin
+from kvledger.mooncake.client import StoreClient
 from kvledger.observe import metrics
 from kvledger.protocol import Job, Released, Settled
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.deferred import DeferredSaves, Origin
+from kvledger.scheduler.forgotten import ForgetWatch
 from kvledger.scheduler.placement_hints import Home
 from kvledger.scheduler.request_state import Admission
 from kvledger.vllm_glue.free_queue import FreeQueue
@@ -50,14 +52,21 @@ class WriteBack:
     """Defers the saves of running requests, and makes their jobs shortly before vLLM evicts the blocks.
 
     The store then need not hold a second copy of the whole local prefix cache. `requests` are all that vLLM has, the
-    oldest first. `wake` makes the next step look for work.
+    oldest first. `wake` makes the next step look for work. Through `client`, it learns of forgotten customers.
     """
 
     has_work = False  # it calls `wake` when the margin has to move on
 
     def __init__(
-        self, context: Context, requests: Collection["Request"], admissions: Admissions, wake: Callable[[], None]
+        self,
+        context: Context,
+        requests: Collection["Request"],
+        admissions: Admissions,
+        wake: Callable[[], None],
+        client: StoreClient | None,
     ) -> None:
+        self._client = client
+        self._forget_watch: ForgetWatch | None = None
         self._context = context
         self._requests = requests
         self._admissions = admissions
@@ -107,7 +116,12 @@ class WriteBack:
             # The store may not have the block before this one yet, so `beside` alone would scatter a conversation.
             if home.beside and (earlier := self.deferred.origin(table[indices[0] - 1])):
                 home = earlier.home
-            admission.origin = Origin(self._context.confirmed.writer_of(admission.request), home)
+            label = self._context.labels.of(admission.request)
+            admission.origin = Origin(self._context.confirmed.writer_of(admission.request), home, label)
+            if label.customer and self._client is not None and self._forget_watch is None:
+                self._forget_watch = ForgetWatch(
+                    self._client, self._context.keys, self.deferred.origins, self._context.faults
+                )
         for at in new:
             self.deferred.note(block_ids[at], names[at], admission.origin)
         # Rechecks would keep copies of these blocks in the store while vLLM still has them.
@@ -195,6 +209,9 @@ class WriteBack:
         context = self._context
         names = self.deferred.names(block_ids)
         self.deferred.drop(block_ids)
+        if not context.labels.seconds_left(origin.label):  # no request would ask for these keys
+            self._count(len(block_ids), "cleared")
+            return None
         job = context.ledger.emit_write_back(block_ids, names, now=now)
         if job is None:
             return None
@@ -224,6 +241,10 @@ class WriteBack:
             self._open.remove(settled.job.job_id)
             self._count(len(settled.job.hashes) - len(settled.bad), "saved")
             self._count(len(settled.bad), "lost")
+
+    def close(self) -> None:
+        if self._forget_watch is not None:
+            self._forget_watch.close()
 
     def _count(self, blocks: int, result: str) -> None:
         if blocks:

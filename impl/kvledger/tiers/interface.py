@@ -7,12 +7,14 @@ add those. Model: `DiskTier`.
 # ruff: noqa: ARG002, B027 - the defaults do nothing
 import abc
 import ctypes
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple, Self
 
 Answer = int | OSError
 """The size of an object, or why it was not read. FileNotFoundError means that the tier lacks the object."""
+Selects = Callable[[str], object]
+"""Whether a key is among those that the caller means."""
 
 
 class Stored(NamedTuple):
@@ -77,7 +79,7 @@ class Tier(abc.ABC):
     is_disk = True
     """False for another store's memory. Its hits count as hits from memory, and one silent call makes it unavailable."""
     is_writable = True
-    """A tier that is not writable needs neither `write_new` nor `clear`."""
+    """A tier that is not writable needs no `write_new`."""
 
     @abc.abstractmethod
     def has_each(self, keys: Sequence[str]) -> list[bool]: ...
@@ -114,9 +116,8 @@ class Tier(abc.ABC):
     def entries(self) -> Iterable[Entry]:
         raise NotImplementedError
 
-    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
-        """The keys that begin with one of the prefixes."""
-        return {entry.key for entry in self.entries() if entry.key.startswith(prefixes)}
+    def keys(self, selects: Selects) -> set[str]:
+        return {entry.key for entry in self.entries() if selects(entry.key)}
 
     def touch_each(self, keys: Sequence[str], times_ns: Iterable[int]) -> list[bool]:
         """Like `has_each`, and notes a use at each time. The times may be endless."""
@@ -132,9 +133,19 @@ class Tier(abc.ABC):
     def tidy(self) -> None:
         """Do periodic housekeeping. The ranks call this after each round of their background work on the tier."""
 
-    def clear(self, *prefixes: str) -> int:
-        """Remove the objects whose keys begin with one of the prefixes, and return their number."""
-        raise NotImplementedError
+    def clear(self, selects: Selects) -> int:
+        """Remove the selected objects, and return their number. `selects` sees each key once."""
+        keys = self.keys(selects)
+        for key in keys:
+            self.remove(key)
+        return len(keys)
+
+    def last_sweep(self) -> int:
+        """The Unix time of the last `note_sweep` of any process, or 0. It spares a fleet from scanning in vain."""
+        return 0
+
+    def note_sweep(self, now: int) -> None:
+        """This process begins to remove the expired objects."""
 
     def clearing(self) -> AbstractContextManager[bool]:
         """A context for `clear`. It yields True if it keeps all processes out of `copying`.

@@ -37,10 +37,10 @@ class Client(MemoryStore):
     def remove(self, keys):
         return super().remove(keys) if self._arrives(keys) else [int(Code.RPC_FAIL)] * len(keys)
 
-    def remove_by_prefix(self, *prefixes, force):
+    def remove_matching(self, pattern, *, force):
         if not self._arrives():
             return int(Code.RPC_FAIL)
-        return MemoryStore(self.objects).remove_by_prefix(*prefixes, force=force)
+        return MemoryStore(self.objects).remove_matching(pattern, force=force)
 
     def put(self, keys, pointers, sizes, *, keep=False):
         if MARK in keys[0]:

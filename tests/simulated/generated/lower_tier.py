@@ -50,7 +50,7 @@ class LowerTier:
         if self._kind == "old store":
             self._old.remove_by_prefix("kvl", force=True)
         else:
-            self._database.clear("kvl")
+            self._database.clear(bool)
 
     def fill_from_memory(self) -> None:
         if self._kind == "old store":

@@ -27,7 +27,7 @@ def test_one_pass_removes_every_format_and_no_other_namespaces_key_is_parsed(tmp
         tiers = Tiers(tmp_path, client.objects, client, exits)
         for key in client.objects:
             tiers.folder.write(key, memoryview(b"kv"), 2)
-        removals = exits.enter_context(spy(client, "remove_by_prefix"))
+        removals = exits.enter_context(spy(client, "remove_matching"))
         parsed = exits.enter_context(spy(stored, "parse_key"))
         subfolders = exits.enter_context(spy(layout, "files_in"))
         exits.enter_context(mock.patch("kvledger.tiers.disk.limit.Limit.correct"))  # it reads each changed subfolder

@@ -25,6 +25,7 @@ from kvledger.local_store.launch import modest_size
 from kvledger.mooncake.host.memory import readable
 from kvledger.mooncake.master_http import read_metrics
 from kvledger.mooncake.master_metrics import EVICTS_FROM
+from kvledger.mooncake.native import escaped
 from kvledger.observe.store_watch import space_of
 from kvledger.runtime import trust
 from kvledger.settings.config import EXTRA_CONFIG, Settings, values_that_skip_no_hit
@@ -183,7 +184,7 @@ class Store:
     def remove(self, prefix: str) -> None:
         """Remove the check's objects. Raises StoreError."""
         with stored.connected(self.storage.client(transfers=False)) as client:
-            stored.remove(client, [f"{start}@{self.stored_prefix(prefix)}@" for start in FORMATS], force=True)
+            stored.remove(client, f"^(?:{'|'.join(FORMATS)})@{escaped(self.stored_prefix(prefix))}@", force=True)
 
 
 @contextlib.contextmanager

@@ -30,12 +30,13 @@ from kvledger.tiers.disk.locks import locked
 from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.space import FULL
 from kvledger.tiers.disk.usage import PAGE
-from kvledger.tiers.interface import Answer, Entry, Figures, Rows, Stored, Tier
+from kvledger.tiers.interface import Answer, Entry, Figures, Rows, Selects, Stored, Tier
 
 CLEAR_WAIT_S = 30.0
 TIDY_EVERY_S = 60.0
 ABANDONED_S = 600.0
 """A file in `new` that has not changed for so long belongs to a writer that was killed."""
+_TIME_BYTES = 8
 _UNFINISHED = re.compile(r"[0-9a-f]{32}\.part")
 
 
@@ -279,7 +280,7 @@ class DiskTier(Tier):
 
     def entries(self) -> Iterator[Entry]:
         """All objects. This looks at every file."""
-        for files in self._files_with(("",)):
+        for files in self._files_with(bool):
             for key, file in files:
                 try:
                     facts = file.stat(follow_symlinks=False)
@@ -287,17 +288,17 @@ class DiskTier(Tier):
                     continue
                 yield Entry(key, facts.st_size, facts.st_mtime)
 
-    def keys(self, prefixes: tuple[str, ...]) -> set[str]:
+    def keys(self, selects: Selects) -> set[str]:
         """This reads only the directories."""
-        return {key for files in self._files_with(prefixes) for key, _ in files}
+        return {key for files in self._files_with(selects) for key, _ in files}
 
-    def _files_with(self, prefixes: tuple[str, ...]) -> Iterator[list[tuple[str, os.DirEntry[str]]]]:
-        """For each subfolder, the key and the file of each object whose key begins so."""
+    def _files_with(self, selects: Selects) -> Iterator[list[tuple[str, os.DirEntry[str]]]]:
+        """For each subfolder, the key and the file of each selected object."""
         texts: dict[str, str] = {}
         for subfolder in range(SUBFOLDERS):
             files = layout.files_in(self._top, subfolder)
             keys = (layout.key_of(file.name, self._top, texts) for file in files)
-            yield [(key, file) for key, file in zip(keys, files, strict=True) if key.startswith(prefixes)]
+            yield [(key, file) for key, file in zip(keys, files, strict=True) if selects(key)]
 
     # -- writing ---------------------------------------------------------------
 
@@ -418,10 +419,11 @@ class DiskTier(Tier):
         self._limit.release([(layout.subfolder_of(key), size)])
         return True
 
-    def clear(self, *prefixes: str) -> int:
-        """Call this within `clearing`."""
+    def clear(self, selects: Selects) -> int:
+        """Only within `clearing` is it certain that no copy brings an object back."""
+        self._check()
         removed = 0
-        for subfolder, files in enumerate(self._files_with(prefixes)):
+        for subfolder, files in enumerate(self._files_with(selects)):
             paths = [file.path for _, file in files]
             self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
             if paths:
@@ -449,6 +451,21 @@ class DiskTier(Tier):
         ):
             os.pwrite(lock, uuid.uuid4().hex.encode(), 0)
             yield True
+
+    def last_sweep(self) -> int:
+        self._check()
+        try:
+            with locked(f"{self._top}/sweep.lock", self._access, CLEAR_WAIT_S, shared=True) as lock:
+                return int.from_bytes(os.read(lock, _TIME_BYTES), "little")
+        except FileNotFoundError:  # no engine has written here yet
+            return 0
+
+    def note_sweep(self, now: int) -> None:
+        with (
+            contextlib.suppress(FileNotFoundError),
+            locked(f"{self._top}/sweep.lock", self._access, CLEAR_WAIT_S) as lock,
+        ):
+            os.write(lock, now.to_bytes(_TIME_BYTES, "little"))
 
     def last_clear(self) -> bytes:
         try:

@@ -89,7 +89,7 @@ def test_users_text_never_becomes_a_path(folder, prefix):
     folder.write(key(1), row(), SIZE)
     assert {entry.key for entry in folder.entries()} == {key(1, prefix), key(1)}
     assert os.listdir(folder.root.parent) == ["disk"]
-    assert folder.clear(f"kvl2@{prefix}@") == 1
+    assert folder.clear(lambda key: key.startswith(f"kvl2@{prefix}@")) == 1
     assert (folder.has(key(1, prefix)), folder.has(key(1))) == (False, True)
 
 
@@ -121,7 +121,7 @@ class TestLimit:
         folder.open()
         for number in range(1, 20):
             folder.write(key(number), row(0, 1 << 20), 1 << 20)
-        folder.clear("")
+        folder.clear(bool)
         assert all(path.exists() for path in foreign)
 
     def test_the_last_limit_that_somebody_sets_holds_for_all(self, folder):

@@ -109,7 +109,7 @@ def test_nothing_is_copied_from_the_first_removal_of_a_clear_to_the_last(rank, t
         copy(rank, source)
         copied.append(rank.tiers.held(TARGETS[source]))
 
-    for owner, name in [(DiskTier, "clear"), (MooncakeClient, "connect"), (rank.tiers.client, "remove_by_prefix")]:
+    for owner, name in [(DiskTier, "clear"), (MooncakeClient, "connect"), (rank.tiers.client, "remove_matching")]:
         rank.watch(owner, name, before=try_copy)
     rank.watch(DiskTier, "clearing", before=lambda _: copied and try_copy())
     has_succeeded = rank.tiers.clear(tmp_path / other, force=force)
@@ -172,7 +172,7 @@ def test_a_load_that_has_read_before_a_clear_brings_nothing_back(rank, tier):
 def test_a_clear_that_the_master_does_not_answer_removes_the_files_and_fails(rank, monkeypatch):
     fill(rank, "memory")
     fill(rank, "folder")
-    monkeypatch.setattr(rank.tiers.client, "remove_by_prefix", lambda *_, **__: int(Code.RPC_FAIL))
+    monkeypatch.setattr(rank.tiers.client, "remove_matching", lambda *_, **__: int(Code.RPC_FAIL))
     assert (rank.tiers.clear(), rank.tiers.held("folder")) == (False, {})
 
 

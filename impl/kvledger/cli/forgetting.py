@@ -1,0 +1,230 @@
+"""`kvledger forget`: removes one customer's objects, or the expired ones, from all namespaces and tiers.
+
+It looks at each key of each place once. The exit code is 1 if objects are known to stay, or if the command has seen objects that
+may be the customer's. Like `clear`, it begins a line with "not final" for each place that it cannot check.
+"""
+
+import contextlib
+import dataclasses
+import re
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Annotated
+
+import typer
+
+from kvledger import labels
+from kvledger.cli import leftovers, masters, stored, stored_files
+from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, settings_of, told
+from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
+from kvledger.errors import StoreError
+from kvledger.expiry import patterns
+from kvledger.keys import KEY_END, SIGNAL_GROUP, forget_signal, group_in
+from kvledger.labels import NO_LABEL, Label
+from kvledger.local_store.store_secret import with_store_secrets
+from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.codes import Code, describe
+from kvledger.runtime.times import FORGET_POLL_S, FORGET_SIGNAL_S
+from kvledger.secret import Secret
+from kvledger.settings.config import Settings
+from kvledger.settings.secret_file import read_secrets, read_store_secrets
+from kvledger.settings.storage import Storage
+
+KEYS_PER_CALL = 4096
+OUT_OF_REACH = (
+    "not reached: the local prefix cache of running engines, from which a further request with this salt saves the KV "
+    "again; request logs (record_dir); and objects of kvledger 0.9.0 or earlier, which have no label. Restart the "
+    "engines, delete the logs, and `kvledger clear` the namespaces that 0.9.0 has used"
+)
+WITHOUT_DEADLINE = "not reached: objects that were stored without max_age_s; `kvledger clear` removes their namespaces"
+
+
+def forget(
+    cache_salt: Annotated[
+        str | None, typer.Option(metavar="SALT", help="Remove the KV of the requests with this cache_salt.")
+    ] = None,
+    expired: Annotated[bool, typer.Option("--expired", help="Remove the KV that is older than its max_age_s.")] = False,
+    kv_transfer_config: TransferConfig = DEFAULT,
+    master_http: MasterHttp = None,
+    old_master_http: OldMasterHttp = None,
+    disk_dir: DiskDir = None,
+    ssd_tier_dir: SsdTierDir = None,
+) -> None:
+    """Remove one customer's KV, or expired KV.
+
+    The command covers all namespaces, in memory and in the disk tier, and also removes objects that are kept. With a tenant_id,
+    it removes only that tenant's objects. Run it with the engines' settings, because it needs their secret to recognize a
+    customer. Stop the customer's requests first.
+
+    It finds disk tiers as `kvledger clear` does, and prints a line that begins with "not final" for each place that it cannot
+    check.
+
+    The exit code is 1 if some objects remain or may remain unseen, or if the store does not respond. It is 2 for an invalid
+    argument, or if there is neither a store nor a disk tier.
+    """
+    if expired == (cache_salt is not None):
+        raise typer.BadParameter("give either --cache-salt SALT or --expired")
+    if cache_salt == "":
+        raise typer.BadParameter(
+            "it is empty, and so names no customer; give the requests' salt", param_hint="--cache-salt"
+        )
+    with told():
+        directories = named_directories(disk_dir, ssd_tier_dir)
+        remove(cache_salt, settings_of(kv_transfer_config), directories, master_http, old_master_http)
+
+
+class _Selection:
+    """The keys to remove: those of a customer, or else the expired ones. It notes what it cannot tell of the keys it sees."""
+
+    def __init__(self, customer: str, secrets: Sequence[Secret], tags: Sequence[str]) -> None:
+        self.customer = customer
+        self.keyed = [Label(customer).keyed(secret) for secret in secrets]
+        self.unknown = Counter[str]()
+        """For each secret that the command lacks, how many objects have a customer that is keyed with it."""
+        self._known = {"", *(label.secret for label in self.keyed)}
+        self._now = time.time()
+        self.pattern = self.pattern_for(tags)
+        self._search = re.compile(self.pattern).search
+
+    def pattern_for(self, tags: Sequence[str]) -> str:
+        """Whoever reads tenantless keys also sees all tenants in `kvledger keys`, and so forgets for all of them."""
+        tenant = "" if "" in tags else tags[0]
+        if not self.customer:
+            return (tenant and f"{tenant}(?:{labels.CUSTOMER})?") + patterns.expired(self._now)
+        digests = "|".join([self.customer, *(label.customer for label in self.keyed)])
+        return f"{tenant}_c(?:{digests})(?:{labels.TIMES})?(?:{labels.IN_MEMORY})?{KEY_END}"
+
+    def __call__(self, key: str) -> bool:
+        if self._search(key):
+            return True
+        found = self.customer and _KEYED.search(key)
+        if found and found[1] not in self._known:
+            self.unknown[found[1]] += 1
+        return False
+
+
+_KEYED = re.compile(rf"_c[0-9a-f]{{{labels.DIGEST_DIGITS}}}([0-9a-f]{{{labels.SECRET_DIGITS}}})[_@]")
+
+
+@dataclasses.dataclass
+class _Outcome:
+    """What the command has done, and what it must tell."""
+
+    objects: int = 0
+    gaps: list[str] = dataclasses.field(default_factory=list)
+    """Each makes the command fail."""
+    doubts: list[str] = dataclasses.field(default_factory=list)
+
+
+def remove(
+    cache_salt: str | None,
+    given: Settings,
+    directories: dict[str, list[str]],
+    master_http: str | None = None,
+    old_master_http: str | None = None,
+) -> None:
+    """Remove this customer's objects, or without a salt the expired ones. Raises `typer.Exit` if that is not complete."""
+    # The remedies do not repeat the salt, because the output may end up in a log.
+    command = leftovers.Command("forget", "--expired" if cache_salt is None else "--cache-salt SALT")
+    outcome, failures = _Outcome(), list[StoreError]()
+    with contextlib.ExitStack() as stack:
+        files = stored_files.find(stack, given, directories, master_http=master_http)
+        # The old store comes first, because engines copy its objects to the new store.
+        stores = [(Storage.at_master(given).old_store(), old_master_http)] if given.old_master else []
+        if not masters.only_files(given, master_http, files):
+            stores.append((masters.find(stack, given, master_http), master_http))
+        secrets = _secrets(given, stores[-1][0] if stores else None) if cache_salt else ()
+        selection = _Selection(labels.customer_of(cache_salt), secrets, stored.tags_read_by(given))
+        clients = []
+        for storage, address in stores:
+            with masters.noting_failure(files, failures):
+                clients.append((stack.enter_context(masters.client(storage, transfers=False)), storage, address))
+        if clients and cache_salt and not _tell_engines(clients[-1][0], selection):
+            outcome.doubts.append(
+                "the store took no note for the engines, so those with write_back may save the KV again"
+            )
+        with files.clearing():
+            removed_files = files.remove(selection, re.compile(selection.pattern_for([""])).search)
+            for client, storage, address in clients:
+                with masters.noting_failure(files, failures):
+                    _remove_from_memory(client, storage, address, selection, outcome)
+        has_ssd_tier = files.has_running_tier() or any(leftovers.has_ssd_tier(storage) for storage, _ in stores)
+        outcome.gaps += leftovers.staying(command, files.staying(selection), has_ssd_tier=has_ssd_tier)
+        outcome.gaps += leftovers.missing(command, given, files)
+        outcome.gaps += _unknown_secrets(selection)
+        outcome.doubts += leftovers.doubts(command, given, files)
+    if stores and not failures:
+        console.print(f"{outcome.objects} objects removed from the store's memory")
+    leftovers.say_files(command, files, removed_files)
+    if cache_salt and not (outcome.objects or removed_files or outcome.gaps or failures):
+        console.print("nothing of this customer was stored; if you expected something, check the salt", style="yellow")
+    console.print(OUT_OF_REACH if cache_salt else WITHOUT_DEADLINE)
+    for doubt in outcome.doubts:
+        error_console.print(f"not final: {doubt}", style="yellow")
+    for gap in outcome.gaps:
+        console.print(f"but {gap}", style="red")
+    masters.end_if_failed(failures)
+    if outcome.gaps:
+        raise typer.Exit(1)
+
+
+def _secrets(given: Settings, store: Storage | None) -> tuple[Secret, ...]:
+    """All secrets that the settings name. Only a running local store can tell its own."""
+    has_own = store is not None and store.is_local and store.master is not None
+    of_memory = with_store_secrets(store).store_secrets if store and has_own else read_store_secrets(given)
+    return (*read_secrets(given), *of_memory)
+
+
+def _tell_engines(client: StoreClient, selection: _Selection) -> bool:
+    """Show the signals of `scheduler/forgotten.py` for a while. False if the store never took them.
+
+    They are put again and again, because a full store evicts, and a second command removes the signal that they share.
+    """
+    signals = [*map(forget_signal, selection.keyed or [Label(selection.customer)]), forget_signal(NO_LABEL)]
+    were_shown = False
+    try:
+        for _ in range(round(2 * FORGET_SIGNAL_S / FORGET_POLL_S)):
+            were_shown |= {client.put_empty(key) for key in signals} <= {Code.OK, Code.OBJECT_ALREADY_EXISTS}
+            time.sleep(FORGET_POLL_S / 2)
+    finally:
+        client.remove(signals)
+    return were_shown
+
+
+def _remove_from_memory(
+    client: StoreClient, storage: Storage, master_http: str | None, selection: _Selection, outcome: _Outcome
+) -> None:
+    """A list of the keys also shows other secrets, so the master's own search serves only where there is no list."""
+    listing = None
+    if master_http or storage.master_http:
+        with contextlib.suppress(StoreError):
+            listing = masters.listing(storage, master_http)
+    if listing is not None and (others := masters.other_tenants(storage.settings, listing.tenants)):
+        (outcome.doubts if "tenant_id" in storage.settings.sources else outcome.gaps).append(others)
+    if listing is None or listing.is_blind:
+        removed = stored.remove(client, selection.pattern, force=True)
+        outcome.objects += removed
+        if selection.customer:
+            (outcome.doubts if removed else outcome.gaps).append(
+                f"the master at {storage.master} gave no list of this tenant's keys, so objects under another secret would "
+                "stay unseen. Check that the command has the engines' secret and tenant_id, or add --master-http HOST:PORT"
+            )
+        return
+    keys = list(filter(selection, listing.keys))
+    for first in range(0, len(keys), KEYS_PER_CALL):
+        some = keys[first : first + KEYS_PER_CALL]
+        codes = client.remove(some)
+        if failure := next((code for code in codes if code not in (Code.OK, Code.OBJECT_NOT_FOUND)), 0):
+            raise StoreError("remove", failure, f"{describe(failure)}; repeat the command")
+        outcome.objects += sum(
+            not code and group_in(key) != SIGNAL_GROUP for key, code in zip(some, codes, strict=True)
+        )
+
+
+def _unknown_secrets(selection: _Selection) -> Iterator[str]:
+    for fingerprint, count in sorted(selection.unknown.items()):
+        yield (
+            f"{count} objects may be this customer's: their labels are keyed with the secret {fingerprint}…, which the command "
+            "lacks. Run it again with that secret in store_secret or secret_file, or `kvledger clear` their namespaces"
+        )
