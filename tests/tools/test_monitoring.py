@@ -8,6 +8,7 @@ hours of history.
 import json
 import re
 import subprocess
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +18,10 @@ from prometheus_client import REGISTRY
 from vllm.v1.metrics.loggers import PrometheusStatLogger
 
 from kvledger.keys import ENCRYPTED, KeySpace
-from kvledger.observe.metrics import METRICS, PREFIX
+from kvledger.observe.metrics import METRICS, PREFIX, STORE_READ_AT, Type
+from kvledger.observe.state import State
 from kvledger.plugin import NAME, register
+from kvledger.protocol.selection import Decline
 from kvledger.secret import Secret
 from kvledger_conformance.engine.compat import Shape, make_config
 from tests.support.programs import program
@@ -35,7 +38,8 @@ SOURCES = [RULES, DASHBOARD, PAGE, ROOT / "docs/reference/metrics.md"]
 ALERTS: list[dict[str, Any]] = [
     rule for g in yaml.safe_load(RULES.read_text())["groups"] for rule in g["rules"] if "alert" in rule
 ]
-QUERIES = [t["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for t in panel.get("targets", [])]
+PANELS: list[dict[str, Any]] = json.loads(DASHBOARD.read_text())["panels"]
+QUERIES = [target["expr"] for panel in PANELS for target in panel.get("targets", [])]
 FROM_SCRAPING = {"job", "instance", "le", "model_name", "engine"}
 
 
@@ -204,32 +208,224 @@ def test_engines_that_disagree_on_the_secret_raise_an_alert_unless_a_rolling_res
     assert "SUCCESS" in promtool("test", "rules", file)
 
 
-def test_each_query_of_the_dashboard_can_be_read(tmp_path):
-    rules = [
-        {"record": f"panel:{number}", "expr": query.replace("$__rate_interval", "5m")}
-        for number, query in enumerate(QUERIES)
+# -- the dashboard -----------------------------------------------------------------
+
+Series = dict[str, str]
+"""Twenty minutes of values, one a minute, by series."""
+
+
+def as_grafana_asks(query: str, window: str = "5m") -> str:
+    """With all models and instances selected."""
+    return re.sub(r"\$(model|instance)\b", ".*", re.sub(r"\$__(rate_interval|range)\b", window, query))
+
+
+def queries_of(title: str) -> list[str]:
+    [panel] = [panel for panel in PANELS if panel["title"] == title]
+    return [target["expr"] for target in panel["targets"]]
+
+
+def queries_under(row: str) -> list[str]:
+    following = PANELS[[panel["title"] for panel in PANELS].index(row) + 1 :]
+    return [one["expr"] for panel in takewhile(lambda one: one["type"] != "row", following) for one in panel["targets"]]
+
+
+def check(folder: Path, series: Series, answers: dict[str, dict[str, float]]) -> None:
+    """After twenty minutes, each query must return these values by their labels."""
+    asked = [
+        {
+            "expr": as_grafana_asks(query),
+            "eval_time": "20m",
+            "exp_samples": [{"labels": labels, "value": value} for labels, value in answer.items()],
+        }
+        for query, answer in answers.items()
     ]
+    given = [{"series": name, "values": values} for name, values in series.items()]
+    file = folder / "tests.yml"
+    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": given, "promql_expr_test": asked}]}))
+    assert "SUCCESS" in promtool("test", "rules", file)
+
+
+def fleet(*engines: Series) -> Series:
+    """Each engine is a target of its own. A name without a colon is one of kvledger's."""
+    found = {}
+    for number, series in enumerate(engines):
+        target = f'job="vllm",instance="{number}"'
+        found[f"up{{{target}}}"] = "1x20" if "stale" not in str(series) else "1x10 0x10"
+        for one, values in series.items():
+            name, _, labels = one.removesuffix("}").partition("{")
+            found[f'{name if ":" in name else PREFIX + name}{{{target},engine="0",{labels}}}'] = values
+    return found
+
+
+def in_state(state: str, *causes: str) -> Series:
+    return {'state{state="ok"}': "0x20"} | {f'state{{state="{state}",cause="{one}"}}': "1x20" for one in causes}
+
+
+def prompts(**tokens_a_minute: int) -> Series:
+    return {
+        f'vllm:prompt_tokens_by_source_total{{source="{name}"}}': f"0+{n}x20" for name, n in tokens_a_minute.items()
+    }
+
+
+OK = {'state{state="ok"}': "1x20"}
+NOT_SCRAPED = {'state{state="ok"}': "1x10 stale"}
+LIMITED = in_state("limited", "muted", "isolated")
+BROKEN = in_state("broken", "thread_down", "store_unavailable") | LIMITED
+FULL_STORE = {
+    'info{sharing_group="a",secret="a"}': "1x20",
+    'faults_total{fault="put NO_AVAILABLE_HANDLE"}': "0+9900x20",
+    'faults_total{fault="put TENANT_QUOTA_EXCEEDED"}': "0+60x20",
+    'faults_total{fault="step taken back"}': "0+1x20",
+    'faults_total{fault="put RPC_FAIL"}': "_x3 7x17",
+    **{f'declined_total{{reason="{one.value}"}}': "0+0x20" if one is Decline.MUTE else "0+60x20" for one in Decline},
+}
+"""What a busy engine counts while all is well. Its one real fault is long past."""
+
+
+def test_each_query_of_the_dashboard_can_be_read(tmp_path):
+    rules = [{"record": f"panel:{number}", "expr": as_grafana_asks(query)} for number, query in enumerate(QUERIES)]
     file = tmp_path / "rules.yml"
     file.write_text(yaml.safe_dump({"groups": [{"name": "panels", "rules": rules}]}))
     assert f"{len(QUERIES)} rules found" in promtool("check", "rules", file)
 
 
-def test_the_dashboard_shows_each_store_once_by_its_newest_reading(tmp_path):
-    engines = [("a", 590, 30), ("a", 590, 30), ("a", 560, 90), ("b", 599, 50), ("idle", 100, 70)]
-    series = [
-        {"series": f'{PREFIX}store_{name}{{instance="{number}",engine="0",store="{store}"}}', "values": f"{value}x10"}
-        for number, (store, read_at, used) in enumerate(engines)
-        for name, value in {
-            "read_timestamp_seconds": read_at,
-            "used_bytes": used,
-            "capacity_bytes": 100,
-            "evicted_bytes_per_second": used / 100,
-        }.items()
+def test_the_top_row_has_tiles_that_show_no_earlier_value_when_the_data_ends():
+    top = [panel for panel in PANELS if panel["gridPos"]["y"] == 0]
+    assert [one["title"] for one in top] == ["State", "Overall hit rate", "Time to first token", "Age at eviction"]
+    assert all(one["type"] == "stat" and all(target["instant"] for target in one["targets"]) for one in top)
+    assert top[0]["fieldConfig"]["defaults"]["noValue"] == "not scraped"
+    assert {one["matcher"]["options"] for one in top[0]["fieldConfig"]["overrides"]} == {*State, "not scraped"}
+
+
+@pytest.mark.parametrize(
+    ("series", "shown"),
+    [
+        pytest.param({}, {}, id="no data"),
+        pytest.param(fleet(OK, OK), {"ok": 2}, id="ok"),
+        pytest.param(fleet(OK) | {'up{job="vllm",instance="other"}': "0x20"}, {"ok": 1}, id="another target is down"),
+        pytest.param(
+            fleet(OK, NOT_SCRAPED) | {'up{job="vllm",instance="1"}': "1x10 stale"}, {"ok": 1}, id="scaled down"
+        ),
+        pytest.param(fleet(OK, LIMITED, LIMITED), {"limited": 2}, id="limited"),
+        pytest.param(fleet(OK, LIMITED, NOT_SCRAPED), {"not scraped": 1}, id="not scraped"),
+        pytest.param(fleet(OK, LIMITED, NOT_SCRAPED, BROKEN), {"broken": 1}, id="broken"),
+        pytest.param(fleet(BROKEN, BROKEN, in_state("off", "option")), {"off": 1}, id="off"),
+    ],
+)
+def test_the_state_tile_names_the_worst_state_and_how_many_engines_have_it(tmp_path, series, shown):
+    [query] = queries_of("State")
+    check(tmp_path, series, {query: {f'{{state="{state}"}}': engines for state, engines in shown.items()}})
+
+
+def test_the_overall_hit_rate_weighs_tokens_and_leaves_out_kv_of_other_connectors(tmp_path):
+    loads = OK | {'lookup_tokens_total{result="hit"}': "0+60x20"}
+    counted = [loads | prompts(local_cache_hit=60, external_kv_transfer=60), OK | prompts(local_compute=360)]
+    sent = prompts(external_kv_transfer=600)
+    left_out = [loads | sent | {"other_connector_tokens_total": "0+540x20"}, OK | sent, prompts(local_compute=600)]
+    [query] = queries_of("Overall hit rate")
+    check(tmp_path, fleet(*counted, *left_out), {query: {"{}": 0.25}})
+
+
+def test_the_time_to_first_token_is_that_of_all_engines_with_kvledger(tmp_path):
+    def answers_within(limit: float) -> Series:
+        name = "vllm:time_to_first_token_seconds_bucket"
+        return {f'{name}{{le="{le}"}}': f"0+{60 * (float(le) >= limit)}x20" for le in ("1", "2", "3", "+Inf")}
+
+    median, p99 = queries_of("Time to first token")
+    series = fleet(OK | answers_within(1), OK | answers_within(2), answers_within(3))
+    check(tmp_path, series, {median: {"{}": 1}, f"round(100 * ({p99}))": {"{}": 198}})
+
+
+def with_disk(age: object = None, read_at: int = 1200) -> Series:
+    series = OK | {"disk_written_bytes_per_day": "9x20", "store_read_timestamp_seconds": f"{read_at}x20"}
+    return series | ({"disk_evicted_age_seconds": f"{age} " * 21} if age else {})
+
+
+@pytest.mark.parametrize(
+    ("engines", "shown"),
+    [
+        ([OK], "unknown without a working disk tier"),
+        ([with_disk("NaN") | {"disk_written_bytes_per_day": "NaN " * 21}], "unknown without a working disk tier"),
+        ([OK, with_disk()], "no file evicted yet"),
+        ([OK, with_disk(900), with_disk(600), with_disk(5, read_at=0)], "600"),
+        ([with_disk(5, read_at=0)], "5"),
+    ],
+    ids=["default engine", "failing disk", "disk with room", "several disks", "only idle engines"],
+)
+def test_the_age_at_eviction_is_the_shortest_or_says_why_there_is_none(tmp_path, engines, shown):
+    [tile] = [panel for panel in PANELS if panel["title"] == "Age at eviction"]
+    values = {one["text"]: value for value, one in tile["fieldConfig"]["defaults"]["mappings"][0]["options"].items()}
+    check(tmp_path, fleet(*engines), {tile["targets"][0]["expr"]: {"{}": float(values.get(shown, shown))}})
+
+
+def test_nothing_goes_wrong_while_the_state_is_ok_and_the_store_is_full(tmp_path):
+    apart = {'info{sharing_group="b",secret="b"}': "1x20"}
+    check(tmp_path, fleet(OK | FULL_STORE, OK | apart), {query: {} for query in queries_under("What goes wrong")})
+
+
+@pytest.mark.parametrize(
+    ("trouble", "drawn"),
+    [
+        ({'faults_total{fault="any new kind"}': "_x18 1x2"}, {'{fault="any new kind"}': 1}),
+        ({'faults_total{fault="put RPC_FAIL"}': "0+60x20"}, {'{fault="put RPC_FAIL"}': 300}),
+        ({'declined_total{reason="larger_than_store"}': "_x18 8x2"}, {'{reason="larger_than_store"}': 8}),
+        (
+            {'info{sharing_group="a",secret=""}': "1x20"},
+            {f'{{sharing_group="a",secret="{s}"}}': 1 for s in ("a", "none")},
+        ),
+        (NOT_SCRAPED, {"{}": 1, '{instance="1",engine="0",state="not scraped"}': 2}),
+        (
+            FULL_STORE | in_state("limited", "saves_refused"),
+            {
+                '{state="limited",cause="saves_refused"}': 1,
+                '{instance="1",engine="0",state="limited",cause="saves_refused"}': 1,
+                '{fault="put NO_AVAILABLE_HANDLE"}': 49500,
+                '{fault="put TENANT_QUOTA_EXCEEDED"}': 300,
+                '{reason="attempts"}': 300,
+            },
+        ),
+    ],
+    ids=["a single fault", "lasting faults", "large prompt", "other secret", "not scraped", "saves refused"],
+)
+def test_what_goes_wrong_shows_real_trouble(tmp_path, trouble, drawn):
+    everything = " or ".join(f"({query})" for query in queries_under("What goes wrong"))
+    check(tmp_path, fleet(OK | FULL_STORE, OK | trouble), {everything: drawn})
+
+
+def test_no_query_has_a_line_for_each_of_64_engines(tmp_path):
+    """Each engine has its own model, store and secret, and is broken."""
+
+    def engine_with_every_metric(number: int) -> Series:
+        series = {}
+        for metric in METRICS.values():
+            own = {"store": number, "secret": number, "sharing_group": number, "state": "broken", "result": "hit"}
+            labels = "".join(f',{label}="{own.get(label, "a")}"' for label in metric.labels)
+            values = "1200x20" if metric is STORE_READ_AT else "1x20" if metric.type is Type.GAUGE else "0+60x20"
+            series[f'{metric.name}{{model_name="{number}"{labels}}}'] = values
+        return series
+
+    series = fleet(*map(engine_with_every_metric, range(64)))
+    check(tmp_path, series, {f"count({query}) > 10": {} for query in QUERIES})
+
+
+def test_the_size_of_the_store_is_judged_by_idle_time_and_disk_wear(tmp_path):
+    idle, wear = queries_of("Idle time until eviction") + queries_of("Disk wear")
+    assert {idle, wear} <= set(queries_under("Is the store large enough?"))
+    check(
+        tmp_path, fleet(with_disk(600), with_disk(900), with_disk(5, read_at=0)), {idle: {"{}": 600}, wear: {"{}": 9}}
+    )
+
+
+def test_the_dashboard_counts_each_store_once_by_its_newest_reading(tmp_path):
+    readings = [("a", 1190, 25), ("a", 1190, 25), ("a", 1160, 90), ("b", 1199, 50), ("idle", 100, 70)]
+    engines = [
+        {
+            f'store_read_timestamp_seconds{{store="{store}"}}': f"{read_at}x20",
+            f'store_used_bytes{{store="{store}"}}': f"{used}x20",
+            f'store_capacity_bytes{{store="{store}"}}': "100x20",
+            f'store_evicted_bytes_per_second{{store="{store}"}}': f"{used}x20",
+        }
+        for store, read_at, used in readings
     ]
-    wanted = [{"labels": '{store="a"}', "value": 0.3}, {"labels": '{store="b"}', "value": 0.5}]
-    queries = [re.sub(r"\$\w+", ".*", query) for query in QUERIES if re.search("store_(used|evicted)", query)]
-    assert len(queries) == 2
-    asked = [{"expr": query, "eval_time": "10m", "exp_samples": wanted} for query in queries]
-    file = tmp_path / "tests.yml"
-    file.write_text(yaml.safe_dump({"tests": [{"interval": "1m", "input_series": series, "promql_expr_test": asked}]}))
-    assert "SUCCESS" in promtool("test", "rules", file)
+    fullest, evictions = queries_of("How full the store is") + queries_of("Evictions")
+    check(tmp_path, fleet(*engines), {fullest: {"{}": 0.5}, evictions: {"{}": 75}})

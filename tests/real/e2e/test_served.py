@@ -171,7 +171,7 @@ def shown(prometheus: Prometheus) -> dict[str, list[bool]]:
     found = {}
     for panel in json.loads((ROOT / "deploy/grafana-dashboard.json").read_text())["panels"]:
         asked = [target["expr"] for target in panel.get("targets", [])]
-        for name, value in {"$__rate_interval": "1m", "$model": ".*", "$instance": ".*"}.items():
+        for name, value in {"$__rate_interval": "1m", "$__range": "1h", "$model": ".*", "$instance": ".*"}.items():
             asked = [expression.replace(name, value) for expression in asked]
         found[panel["title"]] = [not all(map(math.isnan, prometheus.values(expression))) for expression in asked]
     return found
@@ -181,7 +181,8 @@ def test_prometheus_has_numbers_for_every_panel_and_no_alert_fires(served: Serve
     with scraping(served, ROOT / "deploy/prometheus-alerts.yml", tmp_path) as prometheus:
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
         empty = {"all"}
-        while empty != {"Faults", "Switched off"}:
+        of_trouble = {"Engines to look at", "Engines that are not ok", "Faults", "Blocks given up", "Engines by secret"}
+        while empty != of_trouble | {"Idle time until eviction", "Disk wear"}:  # the engine has no disk tier
             assert time.monotonic() < deadline, empty
             prompt = random.choices(range(1000, 2000), k=160)
             for _ in range(2):
@@ -212,8 +213,8 @@ def test_without_a_store_the_engine_answers_and_alerts_fire(served: Served, stor
         store.stop()
         deadline = time.monotonic() + ANSWER_TIMEOUT_S
         firing: set[str] = set()
-        panels: dict[str, list[bool]] = {"Faults": [], "Switched off": []}
-        while not (wanted <= firing and any(panels["Faults"]) and any(panels["Switched off"])):
+        panels: dict[str, list[bool]] = {"Faults": [], "Engines that are not ok": []}
+        while not (wanted <= firing and any(panels["Faults"]) and any(panels["Engines that are not ok"])):
             assert time.monotonic() < deadline, (firing, panels)
             served.forget()
             assert served.complete(PROMPT) == right
