@@ -11,7 +11,7 @@ from vllm.v1.metrics import ray_wrappers
 from vllm.v1.metrics.loggers import PrometheusStatLogger
 from vllm.v1.metrics.stats import IterationStats
 
-from kvledger.cli import gauges
+from kvledger.cli import gauges, watch_table
 from kvledger.observe import metrics, under_ray
 from kvledger.plugin import NAME, register
 from kvledger_conformance.engine.compat import Shape, make_config
@@ -45,7 +45,7 @@ class Server:
 
 def watched():
     [samples] = gauges.scrape("").values()
-    return gauges.Look(samples, {}, 1.0)
+    return watch_table.Look(samples, {}, 1.0)
 
 
 @pytest.mark.parametrize("is_delivered", [False, True], ids=["only the store", "another connector, too"])
@@ -68,7 +68,7 @@ def test_loads_after_a_preemption_neither_count_nor_hide_another_connector(engin
     assert look.value(metrics.HIT_TOKENS, metrics.MEMORY) > server.cached_tokens
     assert look.value(metrics.OTHER_CONNECTOR_TOKENS) == 8 * is_delivered
     of_responses = f"{server.cached_tokens / server.prompt_tokens:.1%} of {server.prompt_tokens} prompt tokens"
-    assert gauges.rows(look)["overall hit rate"] == (
+    assert watch_table.rows(look)["overall hit rate"] == (
         "- (another connector delivers KV)" if is_delivered else of_responses
     )
 

@@ -239,18 +239,19 @@ def watch(
 ) -> None:
     """Watch a server's hit rate, throughput and cache usage.
 
-    The table refreshes until you press Ctrl-C.
+    The table refreshes until you press Ctrl-C. If the terminal has no room for a column per engine, one column shows
+    all engines together.
 
     The exit code is 1 if the server does not return metrics, and 2 for an invalid argument.
     """
-    from kvledger.cli import gauges  # it needs what vLLM brings
+    from kvledger.cli import gauges, watch_table  # they need what vLLM brings
 
     with told(), Live(console=console, auto_refresh=False) as live:
         before, looks = gauges.scrape(url), 0
         while not times or looks < times:
             time.sleep(every_s)
             now = gauges.scrape(url)
-            live.update(gauges.table(now, before, every_s), refresh=True)
+            live.update(watch_table.fitted(now, before, every_s, console), refresh=True)
             before, looks = now, looks + 1
 
 

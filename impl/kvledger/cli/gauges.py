@@ -1,22 +1,17 @@
-"""`kvledger watch`: the metrics of a running server as a table that renews itself."""
+"""Reads the metrics of a running server."""
 
 import contextlib
 import math
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable
-from dataclasses import dataclass
 
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
-from rich.table import Table
 
-from kvledger.cli.units import duration
 from kvledger.errors import KvledgerError
 from kvledger.mooncake.master_http import join_address
-from kvledger.observe import metrics, state, under_ray
+from kvledger.observe import metrics, under_ray
 from kvledger.observe.export.address import port_beside
 from kvledger.observe.metrics import Metric, Type
 from kvledger.settings.place import is_loopback
@@ -34,154 +29,6 @@ CACHED_TOKENS = "vllm:prompt_tokens_cached_total"
 TOKENS_BY_SOURCE = "vllm:prompt_tokens_by_source_total"
 FROM_CONNECTORS = "external_kv_transfer"
 """The source of the cached tokens that any connector has delivered. `Samples` has no other source."""
-
-WAITING = (
-    "The server has no metric of kvledger yet. If none comes with its first request, the server runs "
-    "without kvledger, or with --disable-log-stats. With vLLM's Rust front end, name the address of the metrics that the "
-    "server's log shows. With Ray Serve, name the metrics port of a node that runs a replica."
-)
-MIB, GIB = 1 << 20, 1 << 30
-
-
-@dataclass(frozen=True, slots=True)
-class Look:
-    """The samples of one engine now, and `seconds` before."""
-
-    now: dict[str, float]
-    before: dict[str, float]
-    seconds: float
-
-    def value(self, metric: Metric, label: str = "") -> float:
-        return self.now.get(metric.series(label), 0.0)
-
-    def count(self, metric: Metric, label: str = "") -> str:
-        return f"{self.value(metric, label):,.0f}"
-
-    def per_second(self, metric: Metric, *labels: str, unit: float = 1.0) -> str:
-        series = [metric.series(label) for label in labels or [""]]
-        growth = sum(self.now.get(one, 0.0) - self.before.get(one, 0.0) for one in series)
-        if growth < 0:  # the server has restarted
-            return "-"
-        return f"{growth / self.seconds / unit:,.1f}"
-
-    def share(self, metric: Metric, label: str, form: str = "{share:.1%}") -> str:
-        """One label's part of the metric since the engine's start, because nothing may happen between two looks."""
-        total = sum(value for series, value in self.now.items() if series.startswith(metric.series("")))
-        part = self.value(metric, label)
-        return form.format(part=part, share=part / total) if total else "-"
-
-    def tokens_from(self, source: str) -> str:
-        return self.share(metrics.HIT_TOKENS, source, "{part:,.0f} ({share:.0%} of hits)")
-
-    def if_known(self, metric: Metric, text: Callable[[float], str]) -> str:
-        return text(self.value(metric)) if metric.series("") in self.now else "-"
-
-    def fullness(self, tier: str) -> str:
-        if metrics.STORE_USED.series(tier) not in self.now:
-            return "-"
-        used, capacity = self.value(metrics.STORE_USED, tier), self.value(metrics.STORE_CAPACITY, tier)
-        return f"{used / capacity:.1%} of {capacity / GIB:,.2f} GiB" if capacity else f"{used / GIB:,.2f} GiB"
-
-    def disk_faults(self) -> float:
-        kinds = (metrics.FAULTS.series("disk "), metrics.FAULTS.series("read_file "))
-        return sum(count for series, count in self.now.items() if series.startswith(kinds))
-
-    def has_disk(self) -> bool:
-        """A master without disks reports zeros. A disk that fails may report no size, and show only by its hits or faults."""
-        size = self.value(metrics.STORE_CAPACITY, "disk") or self.value(metrics.STORE_USED, "disk")
-        return bool(size or self.value(metrics.HIT_TOKENS, metrics.DISK) or self.disk_faults())
-
-    def has_states(self) -> bool:
-        """No metric names the kind of model, so a hybrid model shows only by what it has saved or superseded."""
-        superseded = self.value(metrics.SUPERSEDED, "memory") or self.value(metrics.SUPERSEDED, "disk")
-        return bool(superseded or self.value(metrics.SAVED_BYTES, "state"))
-
-    def states(self) -> list[state.Problem]:
-        start = metrics.STATE.series("")
-        present = [
-            name.removeprefix(start).split(":", 1) for name, on in self.now.items() if on and name.startswith(start)
-        ]
-        return [state.Problem(state.State(name), cause) for name, cause in present if name in list(state.State)]
-
-    def shares_with(self) -> str:
-        if self.value(metrics.ISOLATED):
-            return "nobody: the engine is isolated (see the log)"
-        return f"engines whose keys begin with {prefix}" if (prefix := self._info("key_prefix")) else "-"
-
-    def secret(self) -> str:
-        present, old = self._info("secret"), self._info("old_secret")
-        if old:
-            return f"{present} (old: {old})"
-        return present or ("none" if self._info("key_prefix") else "-")
-
-    def _info(self, label: str) -> str:
-        """One label of the engine's current `info`. Empty if the engine has not told it."""
-        start = metrics.INFO.series(f"{label}=")
-        return next((name.removeprefix(start) for name, on in self.now.items() if on and name.startswith(start)), "")
-
-
-def rows(look: Look) -> dict[str, str | None]:
-    """One engine's column of the table. A row is None if it does not apply to this engine."""
-    disk, states = look.has_disk(), look.has_states()
-    present = look.states()
-    column = {
-        "cache": state.describe(present) if present else None,
-        "overall hit rate": _hit_rate(look.now),
-        "shares with": look.shares_with(),
-        "secret's fingerprint": look.secret(),
-        "hit rate of store lookups": look.share(metrics.LOOKUP_TOKENS, "hit", "{share:.1%} of looked-up tokens"),
-        "tokens from the local prefix cache": look.tokens_from(metrics.LOCAL_PREFIX_CACHE),
-        "tokens from the store's memory": look.tokens_from(metrics.MEMORY),
-        "tokens from the disk tier": _only_if(disk, look.tokens_from(metrics.DISK)),
-        "prefill time saved (estimate)": look.if_known(metrics.COMPUTE_SAVED, "{:,.1f} s".format),
-        "tokens/s hit": look.per_second(metrics.LOOKUP_TOKENS, "hit"),
-        "tokens/s stored, but prefilled": look.per_second(metrics.LOOKUP_TOKENS, "declined"),
-        "tokens/s missed": look.per_second(metrics.LOOKUP_TOKENS, "miss"),
-        "tokens/s in unanswered lookups": look.per_second(metrics.LOOKUP_TOKENS, "no_answer"),
-        "MiB/s loaded": look.per_second(metrics.BYTES, *metrics.LOADS, unit=MIB),
-        "MiB/s saved": look.per_second(metrics.BYTES, "put", unit=MIB),
-        "Mamba/window state in saved bytes": _only_if(states, look.share(metrics.SAVED_BYTES, "state")),
-        "old state objects freed in memory": _only_if(states, look.count(metrics.SUPERSEDED, "memory")),
-        "old state files to evict early": _only_if(states and disk, look.count(metrics.SUPERSEDED, "disk")),
-        "KV blocks pinned by saves": f"{look.count(metrics.PINNED)} of at most {look.count(metrics.PINNED_LIMIT)}",
-        "saves in flight": look.count(metrics.OPEN_JOBS, "store"),
-        "loads in flight": look.count(metrics.OPEN_JOBS, "load"),
-        "faults/s": look.per_second(metrics.FAULTS),
-        "whole store: memory used": look.fullness("memory"),
-        "whole store: MiB/s evicted": look.if_known(metrics.STORE_EVICTS, lambda rate: f"{rate / MIB:,.1f}"),
-        "whole store: as of": look.if_known(metrics.STORE_READ_AT, lambda at: f"{max(0, time.time() - at):,.0f} s ago"),
-        "disk tier: faults": _only_if(look.disk_faults() > 0, f"{look.disk_faults():,.0f} (see the log)"),
-        "disk tier: space used": _only_if(disk, look.fullness("disk")),
-        "disk tier: idle time until eviction": _only_if(disk, look.if_known(metrics.DISK_EVICTED_AGE, duration)),
-        "disk tier: TB written a day": _only_if(
-            disk, look.if_known(metrics.DISK_WRITES, lambda size: f"{size / 1e12:,.3f}")
-        ),
-    }
-    if present and all(one.state is state.State.OFF for one in present):  # the other rows would look like an idle cache
-        return dict.fromkeys(column) | {"cache": column["cache"]}
-    return column
-
-
-def _hit_rate(*engines: dict[str, float]) -> str:
-    """The share of prompt tokens without prefill, since the start of these engines."""
-    if any(map(_has_other_connector, engines)):
-        return "- (another connector delivers KV)"
-    total = sum(values.get(PROMPT_TOKENS, 0.0) for values in engines)
-    cached = sum(values.get(CACHED_TOKENS, 0.0) for values in engines)
-    return f"{cached / total:.1%} of {total:,.0f} prompt tokens" if total else "-"
-
-
-def _has_other_connector(values: dict[str, float]) -> bool:
-    """Whether vLLM's cached tokens include KV from another connector, which a prefill engine may just have computed."""
-    if values.get(metrics.OTHER_CONNECTOR_TOKENS.series("")):
-        return True
-    # An engine that serves without its store lacks that counter.
-    has_loaded = values.get(metrics.LOOKUP_TOKENS.series("hit"))
-    return bool(values.get(FROM_CONNECTORS) and not has_loaded)
-
-
-def _only_if(applies: bool, text: str) -> str | None:
-    return text if applies else None
 
 
 def scrape(url: str) -> Samples:
@@ -306,20 +153,3 @@ def _proxy_for(url: urllib.parse.SplitResult) -> str | None:
         return None
     named = urllib.request.getproxies().get(url.scheme)
     return named and named.rpartition("@")[2]  # without a password
-
-
-def table(now: Samples, before: Samples, seconds: float) -> Table:
-    """One column per engine. Until the server has figures, the table says why it has none."""
-    if not now:
-        waiting = Table("kvledger")
-        waiting.add_row(WAITING)
-        return waiting
-    columns = {engine: rows(Look(now[engine], before.get(engine, {}), seconds)) for engine in sorted(now)}
-    shown = Table("kvledger", *(f"engine {engine}" for engine in columns))
-    if len(now) > 1:
-        shown.caption = f"overall hit rate of all engines: {_hit_rate(*now.values())}"
-    for name in next(iter(columns.values())):
-        cells = [column[name] for column in columns.values()]
-        if any(cells):
-            shown.add_row(name, *(cell or "-" for cell in cells))
-    return shown
