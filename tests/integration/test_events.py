@@ -11,11 +11,14 @@ import pytest
 from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
 
 from harness.faults import Fault
+from kvledger.expiry import periods
 from kvledger.keys import parse_key
+from kvledger.labels import NO_LABEL
 from kvledger.mooncake.codes import Code
 from kvledger.observe import events as events_module
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import prompt_tokens
+from tests.support.clock import WallClock
 from tests.support.live import PROMPT, LiveEngine
 from tests.support.ranks import hold
 from tests.support.router import Publisher, Router
@@ -206,3 +209,18 @@ def test_a_write_back_is_told_with_its_tokens_although_its_request_is_gone(watch
         watched.serve([first, *PROMPT])
         assert watched.believed() == watched.held()
     assert watched.believed() >= set(watched.engine.requests["0"].block_hashes[:5])
+
+
+def test_a_block_is_told_as_removed_when_its_period_ends_and_as_stored_in_the_next(watch, monkeypatch):
+    period = periods.dated(NO_LABEL, 1_800_000_000, 86_400)
+    clock = WallClock(monkeypatch, period.begin)
+    one = watch(max_age_s=86_400)
+    one.serve(PROMPT)
+    told = one.believed()
+    assert len(told) == 5
+
+    clock.set(periods.end_of_period(period))
+    one.serve([1, 2])
+    assert one.believed() == set()
+    one.serve(PROMPT)
+    assert (one.believed(), one.router.removed) == (told, 5)

@@ -1,4 +1,6 @@
-"""The fake clock of the tests."""
+"""The fake clocks of the tests."""
+
+import time
 
 
 class FakeClock:
@@ -13,3 +15,18 @@ class FakeClock:
     def sleep(self, seconds: float) -> None:
         """Stands in for `time.sleep`, and returns at once."""
         self.now += seconds
+
+
+class WallClock:
+    """Stands in for `time.time`, once it is installed. It runs on, and a test may set it forward or back."""
+
+    def __init__(self, monkeypatch, now: float) -> None:
+        self._real = time.time
+        self.set(now)
+        monkeypatch.setattr(time, "time", self)
+
+    def __call__(self) -> float:
+        return self._real() + self._offset
+
+    def set(self, now: float) -> None:
+        self._offset = now - self._real()

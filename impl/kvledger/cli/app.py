@@ -19,6 +19,7 @@ from kvledger.cli import clearing, event_timeline, timeline
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told
 from kvledger.cli.doctor import examine, examine_storage_node
 from kvledger.cli.explain.command import explain
+from kvledger.cli.forgetting import forget
 from kvledger.cli.listing import keys
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
 from kvledger.cli.plan.command import plan
@@ -227,6 +228,9 @@ def clear(
     )
     with told():
         clearing.clear(namespace, settings_of(kv_transfer_config), choices)
+
+
+app.command()(forget)
 
 
 @app.command()

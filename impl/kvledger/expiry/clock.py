@@ -21,22 +21,24 @@ class DeadlineClock:
         self._max_age_s = max_age_s
         self._faults = faults
         self._lock = threading.Lock()
-        self._agreed_at = real_time()
-        self._offset_s = time.time() - self._agreed_at
-        self._is_reported = False
+        self._offset_s = time.time() - real_time()
+        """By how much the wall clock is ahead of the steady one, or was before it was set back."""
+        self._reported_s = 0.0
+        self._doubted_until = 0.0
 
     def __call__(self) -> float:
         with self._lock:
-            wall, steady = time.time(), real_time()
-            back_s = steady + self._offset_s - wall
-            if back_s <= 0 or steady > self._agreed_at + self._max_age_s:
-                self._offset_s, self._agreed_at, self._is_reported = wall - steady, steady, False
-                return wall
-            if back_s > LEAST_TOLERANCE_S and not self._is_reported:
-                self._is_reported, self._agreed_at = True, steady
+            # This thread may be paused between two readings, and that must not look like a step.
+            before, wall, after = real_time(), time.time(), real_time()
+            back_s = before + self._offset_s - wall
+            if back_s > self._reported_s + LEAST_TOLERANCE_S:
+                self._reported_s, self._doubted_until = back_s, after + self._max_age_s
                 meaning = (
                     f"this host's clock was set back by {back_s:.0f} s. So KV expires that much earlier for the next "
                     f"{self._max_age_s} s (max_age_s), which costs hits; keep the clock synchronized"
                 )
                 self._faults.record(WRONG_CLOCK, meaning, level=logging.ERROR)
-            return wall + back_s
+            if back_s > 0 and after < self._doubted_until:
+                return wall + back_s
+            self._offset_s, self._reported_s, self._doubted_until = wall - after, 0.0, 0.0
+            return wall

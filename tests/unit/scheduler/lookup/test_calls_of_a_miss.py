@@ -8,6 +8,7 @@ import pytest
 
 from harness.memory_store import MemoryStore
 from kvledger.keys import ENCRYPTED, Heads, KeySpace, mark
+from kvledger.labels import Label, customer_of
 from kvledger.scheduler.lookup.questions import Lookup
 from kvledger.secret import Secret
 from kvledger.tiers.disk.tier import DiskTier
@@ -79,6 +80,14 @@ def test_a_hit_costs_one_more_key_for_each_other_form_and_leases_no_copy(start, 
     assert find(service) == len(NAMES)
     assert service.counters.keys == SHARDS * len(NAMES) + len(space.forms(SHARDS)) - 1
     assert master.leased == stored(space, 0)
+
+
+@pytest.mark.parametrize("space", SPACES.values(), ids=SPACES)
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_customers_request_needs_no_further_call_for_the_keys_without_a_label(start, space, is_stored):
+    names = [name[:-1] + Label(customer_of("salt")).suffix + name[-1:] for name in NAMES[:4]]
+    service = start(Master(stored(space, 0, names) if is_stored else ()), space)
+    assert (find(service, names), service.counters.calls) == (len(names) * is_stored, 1)
 
 
 @pytest.mark.parametrize("space", SPACES.values(), ids=SPACES)
