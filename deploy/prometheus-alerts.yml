@@ -106,6 +106,8 @@ groups:
         expr: label_join(ray_vllm_kvledger_faults_total and on (job, instance, WorkerId) ray_vllm_kvledger_info, "instance", "/", "instance", "ReplicaId", "WorkerId")
       - record: vllm:prompt_tokens_by_source_total
         expr: label_join(ray_vllm_prompt_tokens_by_source_total, "instance", "/", "instance", "ReplicaId", "WorkerId")
+      - record: vllm:time_to_first_token_seconds_bucket
+        expr: label_join(ray_vllm_time_to_first_token_seconds_bucket, "instance", "/", "instance", "ReplicaId", "WorkerId")
       # rules for Ray: end
 
   - name: kvledger
