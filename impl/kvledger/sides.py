@@ -18,6 +18,7 @@ import torch
 import vllm
 from vllm.config import get_current_vllm_config_or_none
 
+from kvledger import model_names
 from kvledger.assembly import Parts
 from kvledger.cache.floats import has_bf16_kv, plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
@@ -209,6 +210,8 @@ class Sides:
             if self.attachment is not None and self.storage.store_secrets and not self._moves_nothing:
                 convert_once(self.attachment, self.storage)
             self._build_scheduler()
+            if not self._moves_nothing and not self._parts.has_own_client:
+                model_names.leave(str(vllm_config.model_config.served_model_name), self.storage, self.keys)
         else:
             self.rank = self._make_rank()
 

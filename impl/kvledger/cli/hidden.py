@@ -9,6 +9,7 @@ from kvledger.keys import ENCRYPTED, FORMATS, HIDDEN, KeySpace, parse_key, tag_i
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
+from kvledger.settings.secret_file import read_secrets
 
 PLAIN = "none"
 """In the place of a fingerprint."""
@@ -31,6 +32,14 @@ def known_secrets(memory: masters.Listing) -> tuple[Secret, ...]:
         return ()
     try:
         return with_store_secrets(memory.storage).store_secrets
+    except KvledgerError:
+        return ()
+
+
+def file_secrets(settings: Settings) -> tuple[Secret, ...]:
+    """Those of `secret_file`, if the command can read them."""
+    try:
+        return read_secrets(settings)
     except KvledgerError:
         return ()
 
