@@ -7,6 +7,8 @@
 - `sibling` is a second connector, and `pool` watches and reuses an engine's free blocks.
 - `lower_tier` is a further tier below the memory, and `ballast` fills the store with old objects.
 - `rotation` moves the stored objects to an old secret.
+- `wall_clock` lets deadlines pass. `erasure` runs `kvledger forget`, and checks where the customers' objects lie.
+- `wrong_labels` has the faults that these rules must find.
 - `reference` says what each request must hit, and `audit` reads each stored object back.
 - `search` builds a set-up and plays its stories. `shrink` makes a failed story short.
 - `lines` measures which of vLLM's lines run, and `share` reports that. `left_out.toml` says what does not count.

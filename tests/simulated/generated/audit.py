@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import time
 from collections import Counter, defaultdict
-from collections.abc import Container
+from collections.abc import Container, Iterator
 
 import numpy
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -95,15 +95,20 @@ class Audit:
     def _contents(self, clients: list[Client]) -> Contents:
         contents: Contents = {}
         for turn, client in enumerate(clients):
-            salts = self._salts
-            if client.turn.adapter != TENSOR_ADAPTER:
-                of_files = self._adapters.salt(client.request.lora_request)
-                salts = dict.fromkeys([of_files, *self._salts_for_files[client.turn.adapter]], 0)
-            for salt, adapter in salts.items():
-                for block_hash, (stop, digests) in client.contents.items():
-                    name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash
-                    contents.setdefault(name[:HASH_BYTES], (turn, stop, digests, adapter))
+            for name, content in self.blocks_of(client):
+                contents.setdefault(name, (turn, *content))
         return contents
+
+    def blocks_of(self, client: Client) -> Iterator[tuple[bytes, tuple[int, numpy.ndarray, int]]]:
+        """The beginning of each name that the request's blocks may have, with the rest of its entry in `Contents`."""
+        salts = self._salts
+        if client.turn.adapter != TENSOR_ADAPTER:
+            of_files = self._adapters.salt(client.request.lora_request)
+            salts = dict.fromkeys([of_files, *self._salts_for_files[client.turn.adapter]], 0)
+        for salt, adapter in salts.items():
+            for block_hash, (stop, digests) in client.contents.items():
+                name = hashlib.sha256(salt + block_hash).digest() if salt else block_hash
+                yield name[:HASH_BYTES], (stop, digests, adapter)
 
     def _read(self, names: list[bytes], epoch: str, contents: Contents, *, is_owed: bool) -> int:
         found = set()

@@ -9,6 +9,8 @@ hour, so a forgotten wait shows as a request without an end.
 
 Every sixth set-up has `write_policy: write_back`. Most of them have full attention and a cache of 512 blocks. An engine that
 must write through, because of its model, role or flags, owes the usual hits.
+
+With `max_age_s`, the deadlines pass in most stories. Some stories forget a customer, and in some, requests have `disk: false`.
 """
 
 import dataclasses
@@ -58,6 +60,8 @@ SETTINGS = {
     "trust_media_names": (0.3, [True]),
     "fixed_weights": (0.7, [True]),
     "decline_slow_loads": (0.25, [True]),
+    "max_age_s": (0.25, [86_400, 7 * 86_400]),  # `wall_clock.py` needs a long period
+    "fair_disk": (0.4, [True]),
 }
 """How often a setting leaves its default or its value in `fleet.FIXED_SETTINGS`, and its other values."""
 TIERS = ("database", "read-only database", "old store")
@@ -282,6 +286,8 @@ def setups(draw: st.DrawFn, model: str | None = None, *, without_local_cache: bo
         settings.pop("integrity", None)
     if settings.get("store_secret") in SECRET_FILES:  # direct transfers cannot encrypt
         settings.pop("transfer_mode", None)
+    if "disk_dir" not in settings:
+        settings.pop("fair_disk", None)
     roles = draw(weighted({"kv_both": 3, "kv_producer": 1})), draw(weighted({"kv_both": 4, "kv_consumer": 1}))
     drawn_flags = draw(flags(deployment))
     variables = {}
@@ -404,7 +410,7 @@ def inputs(draw: st.DrawFn, setup: Setup, sizes: Sizes, turn: Turn, earlier: Sto
     if may_stay and draw(chance(0.7 if "enable_lora" in setup.flags else 0.9)):
         changes |= {"adapter": earlier[turn.parent].adapter, "salt": earlier[turn.parent].salt}
     else:
-        changes |= draw(some_of({"adapter": (0.7 * ("enable_lora" in setup.flags), [1, 2]), "salt": (0.1, [1, 2])}))
+        changes |= draw(some_of({"adapter": (0.7 * ("enable_lora" in setup.flags), [1, 2]), "salt": (0.3, [1, 2])}))
     if "scheduling_policy" in setup.flags:
         changes["priority"] = draw(between(0, 2))
     if sizes.draft_tokens:
@@ -636,6 +642,55 @@ def with_churn(draw: st.DrawFn, story: Story) -> Story:
     return [*(dataclasses.replace(turn, **draw(churns)) for turn in story), retry]
 
 
+def _retry(story: Story, parent: int, **changes: Any) -> Turn:
+    old = story[parent]
+    options = {"disk": False} if old.stays_in_memory else {}
+    return Turn(parent=parent, keeps=old.prompt, adapter=old.adapter, salt=old.salt, options=options, **changes)
+
+
+def _ordinary(story: Story) -> list[int]:
+    return [number for number, turn in enumerate(story) if turn.salt != POPULAR_SALT]
+
+
+@st.composite
+def with_memory_only(draw: st.DrawFn, story: Story) -> Story:
+    """Most turns stay with the choice of their conversation. In the end, a prompt comes again with either choice."""
+    changed: Story = []
+    for turn in story:
+        follows = turn.parent is not None and draw(chance(0.8))
+        stays = changed[turn.parent].stays_in_memory if follows else draw(chance(0.6))
+        options = {"disk": False} if stays and turn.salt != POPULAR_SALT else {}
+        changed.append(dataclasses.replace(turn, options=turn.options | options))
+    retry = _retry(changed, draw(st.sampled_from(_ordinary(story))), empties="vllm")
+    return [*changed, retry, dataclasses.replace(retry, options={} if retry.options else {"disk": False})]
+
+
+@st.composite
+def with_expiry(draw: st.DrawFn, story: Story) -> Story:
+    """The deadlines pass during a turn, or before a retry. The other engine then needs what that retry has saved again."""
+    number = draw(st.sampled_from(_ordinary(story)))
+    if draw(chance(0.4)):
+        moments = {"looked up": 3, "loading": 2, "loaded": 1, "prefill": 3, "decoding": 1}
+        turn = dataclasses.replace(story[number], incident="expiry", incident_at=draw(weighted(moments)))
+        story = [*story[:number], turn, *story[number + 1 :]]
+    engine = draw(weighted({0: 3, 1: 1}))
+    retry = _retry(story, number, engine=engine)
+    expires = draw(weighted({"stay": 2, "removed": 1}))
+    late = dataclasses.replace(retry, expires=expires, empties=draw(weighted({None: 3, "vllm": 1})))
+    return [*story, retry, late, dataclasses.replace(retry, engine=1 - engine, empties="vllm")]
+
+
+@st.composite
+def with_forgetting(draw: st.DrawFn, story: Story) -> Story:
+    """A customer is forgotten, and another customer's prompt must still hit. With write-back, both may wait for their saves."""
+    number = draw(st.sampled_from(_ordinary(story)))
+    salt = story[number].salt or 1
+    gone = dataclasses.replace(_retry(story, number), salt=salt)
+    other = dataclasses.replace(gone, salt=draw(st.sampled_from([one for one in (0, 1, 2) if one != salt])))
+    last = dataclasses.replace(other, forgets=salt, empties="vllm", engine=draw(between(0, 1)))
+    return [*story, gone, other, last]
+
+
 @st.composite
 def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
     """Some stories have no trouble at all, because the most is known about the hits of such stories."""
@@ -671,6 +726,12 @@ def stories(draw: st.DrawFn, setup: Setup, sizes: Sizes) -> Story:
         story = draw(with_training(setup, sizes, story))
     if "num_gpu_blocks_override" in setup.flags:
         story = draw(with_churn(story))
+    if draw(chance(0.3 if setup.has_tiers else 0.1)):
+        story = draw(with_memory_only(story))
+    if "max_age_s" in setup.settings and draw(chance(0.7)):
+        story = draw(with_expiry(story))
+    if draw(chance(0.25 if setup.asks_for_write_back else 0.1)):  # the command takes two seconds
+        story = draw(with_forgetting(story))
     receipts = some_of({"receipt": (0.6, [True])})
     story = [dataclasses.replace(turn, options=turn.options | draw(receipts)) for turn in story]
     return draw(with_nan(setup, story)) if draw(chance(0.3)) else story

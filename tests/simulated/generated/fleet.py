@@ -23,10 +23,12 @@ from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
 
 from harness.faulty_connector import WrappedParts
 from kvledger.connector import MooncakeLedgerConnector
+from kvledger.expiry.sweep import FAILED as SWEEP_FAILED
 from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.generated.audit import Audit
 from tests.simulated.generated.ballast import Ballast
 from tests.simulated.generated.client import MOMENTS, Client
+from tests.simulated.generated.erasure import Erasure
 from tests.simulated.generated.incidents import Incidents
 from tests.simulated.generated.inputs import start_engine, with_prefix_caching
 from tests.simulated.generated.lines import unmeasured
@@ -39,6 +41,7 @@ from tests.simulated.generated.rotation import move_to_old_secret
 from tests.simulated.generated.sibling import Sibling
 from tests.simulated.generated.story import WORDS, Finding, Setup, Story, Text, Turn, is_picture, texts_of
 from tests.simulated.generated.trainer import Trainer
+from tests.simulated.generated.wall_clock import WallClock
 from tests.simulated.published.engine import REQUEST_LIMIT_S, Engine, child_of
 from tests.simulated.published.model import Model
 from tests.simulated.published.trial import Objects
@@ -87,7 +90,8 @@ class Fleet:
 
     def __init__(self, model: Model, setup: Setup, folder: Path) -> None:
         self._objects, self._hidden = Objects(), HiddenObjects()
-        self._incidents = Incidents(setup, self._objects, self._hidden)
+        self._clock = WallClock(setup.settings.get("max_age_s"), folder)
+        self._incidents = Incidents(setup, self._objects, self._hidden, self._clock)
         # The test starts thousands of ranks, and the self-tests would take half of each start.
         MooncakeLedgerConnector.parts = WrappedParts(self_tests=False, connect_store=self._incidents.connect_store)
         self._is_muted = False
@@ -114,7 +118,10 @@ class Fleet:
         self._keys = side.keys
         if setup.uses_store(0) and bool(side.keys.memory_secrets) != setup.encrypts:
             raise Finding("wrong secret", f"the engine has the secrets {side.keys.memory_secrets}")
-        self._audit = Audit(model.with_connector(connector_config(setup, folder, None)), side.keys)
+        alone = connector_config(setup, folder, None)
+        self._audit = Audit(model.with_connector(alone), side.keys)
+        self._erasure = Erasure(alone.kv_connector_extra_config, self._audit, self._hidden, self._tier, self._clock)
+        self._judged_jumps = self._clock.jumps
         self._clients: list[Client] = []
         self._judged = 0
         """The number of clients whose requests have ended and were judged."""
@@ -168,12 +175,13 @@ class Fleet:
     def play(self, story: Story, seed: int) -> Counter[str]:
         """Returns how often each event happened. Raises Finding. Each call needs another seed."""
         self._clients, self._judged, self._seen = [], 0, Counter()
-        for counter in (self._incidents, self._audit, *self._trainers):
+        for counter in (self._incidents, self._audit, self._erasure, *self._trainers):
             counter.seen = self._seen
         self._deferred.clear()
         self._may_refuse.clear()
         self._may_be_wrong.clear()
         self._empty("all")
+        self._erasure.begin_story(self._clients)
         self._ballast.begin_story()
         self._reference.forget()
         self._forget_prefills()
@@ -195,6 +203,7 @@ class Fleet:
             may_be_mute = self._saves_less or self._accounts[probe.engine].may_be_mute
             if not self._read_back() and not may_be_mute:
                 raise Finding("saves no more", f"engine {probe.engine} saved nothing of a new prompt")
+        self._erasure.check_places()
         self._check_records()
         self._check_health()
         for engine in self._engines:
@@ -207,6 +216,7 @@ class Fleet:
     def _send(self, turn: Turn, text: Text) -> None:
         if turn.starts == "idle" or not self._clients:
             self._judge()
+            self._erase(turn)
             if turn.empties:
                 self._write_back()
                 self._empty(turn.empties)
@@ -233,6 +243,26 @@ class Fleet:
         self._clients[-1].may_precede_check_of_copies = self._reference.awaits_check_of_copies(turn.engine)
         self._incidents.add(self._clients[-1])
         self._accounts[turn.engine].add(self._clients[-1])
+
+    def _erase(self, turn: Turn) -> None:
+        if turn.expires:
+            self._clock.pass_deadlines()
+            self._note_expiry()
+        if turn.expires == "removed":
+            self._erasure.forget_expired()
+        if turn.forgets:
+            self._erasure.forget_customer(turn.forgets)
+            self._reference.lose(client for client in self._clients if client.turn.salt == turn.forgets)
+
+    def _note_expiry(self) -> None:
+        self._judged_jumps = self._clock.jumps
+        self._reference.expire()
+        self._deferred.clear()
+
+    @property
+    def _has_just_expired(self) -> bool:
+        """Whether the deadlines have passed since the engines were last idle."""
+        return self._clock.jumps != self._judged_jumps
 
     def _call_first(self, turn: Turn) -> None:
         self._seen[f"calls begin: {turn.calls_at}"] += len(turn.calls_to)
@@ -268,6 +298,7 @@ class Fleet:
     def _write_back(self) -> None:
         self._turn_caches_over()
         self._seen["blocks: stored and read back"] += self._read_back()
+        self._erasure.check_places()
         with unmeasured():
             for client in () if self._saves_less else self._deferred:
                 self._reference.learn(client, was_alone=False)
@@ -301,6 +332,8 @@ class Fleet:
             self._tier.fill_from_memory()
         if self._tier and what == "all":
             self._tier.empty()
+        if what == "memory":
+            self._reference.lose(client for client in self._clients if client.turn.stays_in_memory)
         if what != "vllm":
             self._objects.remove("kvl")
 
@@ -321,6 +354,7 @@ class Fleet:
                     self._trainers[number].core.load_adapters(output)
                     self._accounts[number].note_step()
                     self._audit.note(number, engine, output)
+                    self._erasure.note(engine, output)
                     self._pools[number].note(output)
                     self._prefills[number].note(output)
                     computing = sum(bool(step.sampled) for step in engine.in_flight)
@@ -353,6 +387,7 @@ class Fleet:
         self._judged = len(self._clients)
         self._note_mishaps(clients.values())
         self._seen["blocks: stored and read back"] += self._read_back()
+        self._erasure.check_loads()
         for number, client in clients.items():
             self._check_answer(number, client, clients.values())
             self._check_receipt(number, client)
@@ -360,7 +395,10 @@ class Fleet:
         self._check_health()
         with unmeasured():
             self._check_hits(clients)
-            self._learn(clients.values())
+            if self._has_just_expired:
+                self._note_expiry()
+            else:
+                self._learn(clients.values())
         for engine, pool in zip(self._engines, self._pools, strict=True):
             engine.recoveries = 0
             engine.aborted.clear()
@@ -392,7 +430,7 @@ class Fleet:
 
     def _read_back(self) -> int:
         may_refuse = self._may_refuse | {number for number, account in enumerate(self._accounts) if account.has_changed}
-        may_lose = self._incidents.has_store_failed or self._has_nan
+        may_lose = self._incidents.has_store_failed or self._has_nan or self._has_just_expired
         return self._audit.check(self._clients, may_refuse=may_refuse, may_lose=may_lose)
 
     def _check_hits(self, clients: dict[int, Client]) -> None:
@@ -402,6 +440,7 @@ class Fleet:
             "states may be old": self._model.sparse_groups and self._ballast.states_may_be_old(),
             "the store has failed": self._incidents.has_store_failed,
             "an engine has computed NaN": self._has_nan,
+            "the deadlines have passed meanwhile": self._has_just_expired,
         }
         if excuse := next(filter(excuses.get, excuses), None):
             self._seen[f"hits: not judged, because {excuse}"] += len(clients)
@@ -421,6 +460,8 @@ class Fleet:
             if self._accounts[client.turn.engine].has_changed and client.answer.loaded:
                 self._seen[f"loads demanded after a change: {client.circle[0]}"] += 1
             self._seen["hits: demanded of a full store"] += self._setup.full_store
+            if client.answer.loaded:
+                self._seen.update(f"loads demanded: {when}" for when in self._erasure.circumstances(client))
             if client.turn.empties == "memory":
                 tiers = filter(None, [self._setup.tier, "disk_dir" in self._setup.settings and "folder"])
                 self._seen[f"hits: demanded of the {' or '.join(tiers)}"] += 1
@@ -497,6 +538,8 @@ class Fleet:
             return account.may_be_alone or not self._setup.uses_store(engine)  # such an engine reads no weights
         if fault == "keep refused":
             return not self._setup.looks_up(engine)
+        if fault == SWEEP_FAILED and self._setup.tier == "read-only database":
+            return True
         if fault == "reset refused":
             return account.has_refused_reset
         return self._incidents.has_store_failed and not fault.startswith(("bug in", "lookup thread"))

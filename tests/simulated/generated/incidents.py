@@ -14,6 +14,7 @@ from kvledger_conformance.suite.kvledger import HiddenObjects
 from tests.simulated.generated.client import MOMENTS, Client
 from tests.simulated.generated.story import Setup, Turn
 from tests.simulated.generated.trainer import Steps, Trainer
+from tests.simulated.generated.wall_clock import WallClock
 from tests.simulated.published.trial import Objects
 
 FULL_STEPS = 30
@@ -21,11 +22,12 @@ FULL_STEPS = 30
 
 
 class Incidents:
-    def __init__(self, setup: Setup, objects: Objects, hidden: HiddenObjects) -> None:
+    def __init__(self, setup: Setup, objects: Objects, hidden: HiddenObjects, clock: WallClock) -> None:
         self.seen: Counter[str] = Counter()
         self.has_store_failed = False
         self.trainers: list[Trainer] = []
         self._setup, self._objects, self._hidden = setup, objects, hidden
+        self._clock = clock
         self._stores: list[FaultyStore] = []
         self._open: list[Steps] = []
         self._before_loads: list[Callable[[], None]] = []
@@ -90,6 +92,10 @@ class Incidents:
     def _nan(self, client: Client, where: str) -> Steps:
         client.engine.runner.shows_nan = where == "output"
         client.engine.runner.nan_answers.append(client.answer)
+        yield
+
+    def _expiry(self, _client: Client, _how: str) -> Steps:
+        self._clock.pass_deadlines()
         yield
 
     def _full_cache(self, client: Client, _how: str) -> Steps:

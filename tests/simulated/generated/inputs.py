@@ -20,7 +20,7 @@ from vllm.v1.request import Request
 from vllm.v1.structured_output.backend_xgrammar import XgrammarGrammar
 
 from kvledger.identity.media import HEADER
-from tests.simulated.generated.story import STOP_TOKEN, TENSOR_ADAPTER, WORDS, Turn, is_picture
+from tests.simulated.generated.story import STOP_TOKEN, TENSOR_ADAPTER, WORDS, Turn, cache_salt, is_picture
 from tests.simulated.published.engine import Engine
 from tests.simulated.published.model import Model
 
@@ -70,7 +70,7 @@ def make_request(
         mm_features=pictures,
         trace_headers={HEADER: "1" * len(pictures)} if pictures else None,
         lora_request=_adapter(model.config.model_config.model, turn.adapter) if turn.adapter else None,
-        cache_salt=str(turn.salt) if turn.salt else None,
+        cache_salt=cache_salt(turn.salt),
         priority=turn.priority,
         resumable=turn.streams is not None,
         block_hasher=hasher,

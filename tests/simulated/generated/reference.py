@@ -12,6 +12,8 @@ A request may hit less than on the reference in these cases, some of which `flee
   computed on wrong KV.
 - The store has failed in this story, or an engine has computed NaN.
 - The two requests belong to different circles, or one of them belongs to no circle.
+- Only one of the two requests has `disk: false`, or the deadlines have passed since the earlier request began.
+- The conversation's customer was forgotten, or the emptied memory had its only copy. An engine needs seconds to notice that.
 - With `decline_slow_loads`, the engine has counted a declined load.
 - A request had another hit or other steps than on the reference. Then only those states count that vLLM has cached in both.
   Without the local prefix cache, the windows count if both requests have the same fork, and the request has no streaming
@@ -33,6 +35,7 @@ is fixed:
 import dataclasses
 import math
 from collections import defaultdict
+from collections.abc import Iterable
 
 from vllm.v1.core.kv_cache_utils import KVCacheBlock, get_group_id
 
@@ -59,6 +62,10 @@ def _shared_tokens(first: list[int], second: list[int]) -> int:
     return next((position for position in range(shorter) if first[position] != second[position]), shorter)
 
 
+def _conversation(client: Client) -> tuple[int, bool, int]:
+    return client.turn.salt, client.turn.stays_in_memory, client.text.prompt[0]
+
+
 def _has_copies(model: Model) -> bool:
     """Whether two ranks hold the same bytes in all layers of a cache group."""
     shares = shares_by_layer(model)
@@ -83,6 +90,9 @@ class Reference:
         self._answers: dict[int, list[tuple[list[int], int]]] = defaultdict(list)
         """Both by the turn's variant."""
         self._circles: dict[tuple, int] = {}
+        self._lost: set[tuple[int, bool, int]] = set()
+        """The conversations that the store has lost behind the engines' backs."""
+        self._has_expired = False
 
     def forget(self) -> None:
         self._pool.overwrite_free_blocks()
@@ -92,10 +102,21 @@ class Reference:
         self._with_pictures.clear()
         self._texts.clear()
         self._answers.clear()
+        self._lost.clear()
+        self._has_expired = False
+
+    def expire(self) -> None:
+        """The store owes nothing any more, but the engines still have their local prefix caches."""
+        with_pictures = set(self._with_pictures)
+        self.forget()
+        self._with_pictures, self._has_expired = with_pictures, True
+
+    def lose(self, clients: Iterable[Client]) -> None:
+        self._lost.update(map(_conversation, clients))
 
     def _turn(self, client: Client) -> Turn:
         """The reference never gets new weights. Instead, each circle of `account.py` has its own salts."""
-        number = self._circles.setdefault(client.circle, len(self._circles))
+        number = self._circles.setdefault((client.circle, client.turn.stays_in_memory), len(self._circles))
         return dataclasses.replace(client.turn, salt=client.turn.salt + CIRCLE_STEP * number)
 
     def least_hit(self, client: Client) -> int:
@@ -104,6 +125,8 @@ class Reference:
         prompt = client.first.prompt
         self._with_pictures |= {is_picture(max(prompt)), is_picture(max(client.text.prompt))}
         if not self._setup.looks_up(turn.engine) or turn.options.get("load") is False or turn.skips_cache:
+            return 0
+        if _conversation(client) in self._lost:
             return 0
         if 0 in client.sibling_loads:  # MultiConnector takes the first offer, and not the longest
             return 0
@@ -172,8 +195,15 @@ class Reference:
                 self._kept.add(block.block_hash)
             else:
                 self._pool.evict([number])
-        if self._saves_answers and (first, last) == (0, math.inf):
+        if (first, last) == (0, math.inf):
             self._note_answer(client)
+            self._note_local_hit(client)
+
+    def _note_local_hit(self, client: Client) -> None:
+        """A hit in the local prefix cache must be saved again under its new deadline, also its windows and states."""
+        hit = client.answer.hit_tokens
+        if self._has_expired and hit and not (client.answer.loaded or client.sibling_loads or client.turn.streams):
+            self._answers[self._turn(client).variant].append((client.text.prompt, hit))
 
     def _has_chosen(self, client: Client, twin: Client, block: KVCacheBlock) -> bool:
         """Whether the client's engine, too, has chosen to keep this state or window of the reference."""
@@ -190,6 +220,8 @@ class Reference:
         return block.block_hash_num_tokens > turn.prompt and get_group_id(block.block_hash) in self._model.state_groups
 
     def _owes_nothing(self, client: Client) -> bool:
+        if _conversation(client) in self._lost:
+            return True
         if client.was_cut_off:  # how far the request came depends on timing
             return True
         if client.circle is None or client.answer.wrong or client.keeps_dropped_token:
@@ -243,7 +275,7 @@ class Reference:
 
     def _note_answer(self, client: Client) -> None:
         """vLLM keeps no sliding window at an answer's last whole block, but `save_decode_cache` promises that hit."""
-        if self._model.state_groups or client.request.num_preemptions:
+        if not self._saves_answers or self._model.state_groups or client.request.num_preemptions:
             return
         text = client.text.prompt + client.text.reply
         end = len(text) - 1  # no step computes the last token

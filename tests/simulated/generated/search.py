@@ -102,10 +102,12 @@ def search(
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         if twin:
             from tests.formal.twins.put_back import TWINS
+            from tests.simulated.generated.wrong_labels import WRONG_LABELS
 
-            if twin not in TWINS:
-                raise ValueError(f"--twin {twin} is unknown; use one of {', '.join(TWINS)}")
-            stack.enter_context(TWINS[twin]())
+            twins = TWINS | WRONG_LABELS
+            if twin not in twins:
+                raise ValueError(f"--twin {twin} is unknown; use one of {', '.join(twins)}")
+            stack.enter_context(twins[twin]())
         try:
             model = _build(deployment, chosen, folder)
         except (ValueError, NotImplementedError, AssertionError) as error:
@@ -171,6 +173,7 @@ def _features(story: Story) -> Counter[str]:
         counts["answers: with a stop token"] += turn.stop_token
         counts["requests: in a crowded cache"] += turn.crowded
         counts["requests: with an adapter"] += turn.adapter > 0
+        counts["requests: with a salt"] += turn.salt > 0
         counts[f"grammars: {turn.grammar}"] += turn.grammar is not None
         counts[f"emptied: {turn.empties}"] += turn.empties is not None
     return counts

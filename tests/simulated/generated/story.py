@@ -17,6 +17,14 @@ PICTURE_STEP = 10_000
 """In a text, each token of a picture is the picture's length times this number, plus the picture's own number."""
 TENSOR_ADAPTER = 3
 """This adapter has no files. A call writes it into the ranks."""
+SALT_WORD = "Acme"
+"""Each salt has this word, and no key may have it."""
+_SALTS = (
+    "{word} {number}",
+    "{word}@r0@g0@_mem/../ü {number}",
+    "--[b]{word}.*|(\\\n\0'\" {number}",
+    "🔑" * 300 + "{word}{number}",
+)
 SECRET_FILES = {"secret": [FIRST], "rotated": [SECOND, FIRST]}
 
 
@@ -108,6 +116,10 @@ class Turn:
     """Steps before a start beside the previous turn."""
     empties: str | None = None
     """Before a start on idle engines: "vllm" empties their caches, and "memory" also leaves only the lower tiers."""
+    expires: str | None = None
+    """Before a start on idle engines, all deadlines pass. The objects then "stay", or are "removed" by `kvledger forget`."""
+    forgets: int = 0
+    """Before a start on idle engines, `kvledger forget` removes the customer with this salt."""
     stop_token: bool = False
     """The answer ends with a stop token, so vLLM cannot foresee its end."""
     accepts: tuple[int, ...] = (0,)
@@ -144,7 +156,7 @@ class Turn:
     first_answer: int = 1
     """A session's first answer is the next part of the turn's prompt."""
     incident: str | None = None
-    """One of `draws.INCIDENTS` or `draws.STORE_INCIDENTS`, "nan" in the cache alone, or "nan/output"."""
+    """One of `draws.INCIDENTS` or `draws.STORE_INCIDENTS`, "expiry", "nan" in the cache alone, or "nan/output"."""
     incident_at: str = "queued"
     room: int = 0
     """The tokens that still fit when the incident is a full cache."""
@@ -161,6 +173,10 @@ class Turn:
     def variant(self) -> int:
         """Turns of different variants must share no KV."""
         return 100 * self.adapter + self.salt
+
+    @property
+    def stays_in_memory(self) -> bool:
+        return self.options.get("disk") is False
 
     @property
     def prompt(self) -> int:
@@ -221,6 +237,11 @@ def texts_of(story: Story, seed: int) -> list[Text]:
             reply[-1] = STOP_TOKEN
         texts.append(Text(prompt, reply))
     return texts
+
+
+def cache_salt(number: int) -> str | None:
+    """A salt is users' text, so these have the characters of keys, paths, patterns and markup."""
+    return _SALTS[number % len(_SALTS)].format(word=SALT_WORD, number=number) if number else None
 
 
 def is_picture(token: int) -> bool:

@@ -1,5 +1,6 @@
 """Plays the stories that once failed, and those of a few drawn set-ups. `./dev generate` searches for longer."""
 
+import dataclasses
 import json
 import math
 import tomllib
@@ -169,3 +170,84 @@ def test_blocks_are_written_back_and_loaded_beside_and_after_each_trouble(trials
 def test_the_stories_of_a_drawn_setup_with_write_back_pass(trials):
     own_seed = f"{seed()} write-back"
     assert_stories_pass(trials, draws.example(draws.write_back_setups(), own_seed), own_seed)
+
+
+CUSTOMERS = {
+    "a hybrid model on two ranks, with a fair disk tier": Setup.parse(
+        {"deployment": {"model": "Qwen3-Next 80B", "ranks": 2}, "settings": {"disk_dir": "disk", "fair_disk": True}}
+    ),
+    "windows, KV events and a rotation": Setup.parse(
+        {
+            "deployment": {"model": "gpt-oss 120B", "ranks": 1},
+            "flags": {"enable_kv_cache_events": True},
+            "settings": {"store_secret": "rotated", "tenant_id": "team"},
+            "tier": "database",
+        }
+    ),
+    "write-back, a draft and secret_file": draws.with_write_back(
+        Setup.parse(WRITE_BACKS["drafts and answers"] | {"settings": {"disk_dir": "disk", "secret_file": "secret"}})
+    ),
+}
+
+
+def customers_story(setup):
+    """Each of the three parts ends with a turn that must load."""
+    first = {"adds": 2500 if "Qwen" in setup.deployment.model else 300, "salt": 1}
+    again = {"parent": 0, "keeps": first["adds"], "salt": 1}
+    in_memory = again | {"salt": 2, "options": {"disk": False}}
+    elsewhere = {"engine": 1, "empties": "vllm"}
+    expiry = [first, again | elsewhere, again, again | {"expires": "stay"}, again | elsewhere]
+    memory = [in_memory, in_memory | elsewhere, again | {"salt": 2, "empties": "vllm"}]
+    erasure = [again | {"salt": 5}, again | {"forgets": 5} | elsewhere, {"adds": 1, "expires": "removed"}]
+    return expiry + memory + erasure
+
+
+@pytest.mark.parametrize("name", CUSTOMERS)
+def test_kv_expires_stays_in_memory_and_is_forgotten(trials, name):
+    setup = dataclasses.replace(CUSTOMERS[name], settings=CUSTOMERS[name].settings | {"max_age_s": 86_400})
+    report = ask(trials, setup, story=customers_story(setup))
+    assert report["refusal"] is None
+    assert report["finding"] is None, tell(report["finding"], setup, twin=None)
+    loads = ["after an expiry", "with disk: false", "beside a forgotten customer"]
+    assert [report["counts"].get(f"loads demanded: {when}") for when in loads] == [3, 1, 1]
+    assert report["counts"].keys() >= {"objects erased: by forget --expired", "objects seen: only in memory"}
+
+
+FIRST = {"adds": 300, "salt": 1}
+AGAIN = {"parent": 0, "keeps": 300, "salt": 1}
+LOAD = AGAIN | {"engine": 1, "empties": "vllm"}
+IN_MEMORY = FIRST | {"options": {"disk": False}}
+FORGET = {"adds": 1, "forgets": 1}
+WRONG_LABELS = [
+    ("no_deadline", "expired KV", {}, [FIRST, LOAD | {"expires": "stay"}]),
+    (
+        "late_load",
+        "expired KV",
+        {"lookup_wait_s": 0},
+        [FIRST, LOAD | {"incident": "expiry", "incident_at": "looked up"}],
+    ),
+    ("local_hit_not_saved", "short hit", {}, [FIRST, AGAIN | {"expires": "stay"}, LOAD]),
+    ("nothing_expires", "erased KV", {}, [FIRST, {"adds": 1, "expires": "removed"}]),
+    ("no_customer", "erased KV", {"secret_file": "secret"}, [FIRST, FORGET]),
+    ("one_customer", "short hit", {}, [FIRST, LOAD | {"forgets": 2}]),
+    ("files_stay", "erased KV", {"disk_dir": "disk"}, [FIRST, FORGET]),
+    ("forgotten_written_back", "erased KV", {"write_policy": "write_back"}, [FIRST, FORGET]),
+    ("ignored_disk_option", "KV on a disk", {"disk_dir": "disk"}, [IN_MEMORY]),
+    ("ignored_disk_option", "wrong sharing", {}, [IN_MEMORY, LOAD]),
+    ("shown_salt", "salt in a key", {}, [FIRST]),
+]
+"""Each fault of `wrong_labels.py`, with the rule that it breaks, and with the settings and the story that show it."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("twin", "rule", "settings", "story"), WRONG_LABELS, ids=[": ".join(row[:2]) for row in WRONG_LABELS]
+)
+def test_a_wrong_label_is_noticed(trials, twin, rule, settings, story):
+    setup = Setup.parse({"deployment": LLAMA, "settings": settings | {"max_age_s": 86_400}})
+    if setup.asks_for_write_back:
+        setup = draws.with_write_back(setup)
+    assert ask(trials, setup, story=story)["finding"] is None
+    finding = ask(trials, setup, story=story, twin=twin)["finding"]
+    assert finding is not None
+    assert finding["rule"] == rule, finding
