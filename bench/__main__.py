@@ -48,6 +48,7 @@ BENCHMARKS = {
     "fleets": "hit rates of several engines that share a small store, in simulated time",
     "folder": "the disk tier: what writing costs, a start beside many files",
     "eviction": "a full disk tier, near and far: its room in whole prompts, and the calls and time of its evictions",
+    "fair_disk": "a request trace (--trace) of several customers on a full disk tier: hit rate and CPU time against LRU",
     "record": "what record_dir adds to the CPU time of the scheduler",
     "explain": "the time and memory of kvledger explain for a million requests",
     "encryption": "kvledger with and without encryption: hits, saves and a busy engine, also on a CPU without VAES",
@@ -69,6 +70,8 @@ BY_PART = ("busy_gpu", "idle_hit")
 """Each part of these benchmarks has its own subfolder for results, so a run of one part keeps the results of the others."""
 SIDES = {"busy_gpu": SIMULATED_GPU, "overtaken": REAL_ENGINES, "idle_hit": REAL_ENGINES, "disk_hit": REAL_DISK}
 """What `--sides` can choose."""
+REPLAYS = {"replay", "fair_disk"}
+"""The benchmarks that need `--trace`."""
 REQUESTS, QUICK_REQUESTS = 2000, 50
 
 
@@ -239,10 +242,10 @@ def _replay_options(parser: argparse.ArgumentParser, arguments: argparse.Namespa
 def _trace(parser: argparse.ArgumentParser, arguments: argparse.Namespace, names: list[str]) -> Trace | None:
     """The trace to replay, if the call asks for a replay. A wrong call ends here, before vLLM is imported."""
     if arguments.trace is None:
-        if "replay" in names or arguments.requests is not None:
+        if REPLAYS.intersection(names) or arguments.requests is not None:
             parser.error("a replay needs --trace FILE; bench/README.md says where to get a trace")
         return None
-    if others := [name for name in arguments.names if name != "replay"]:
+    if others := [name for name in arguments.names if name not in REPLAYS]:
         parser.error(f"--trace is only for a replay; run {' '.join(others)} with a second command")
     try:
         return read(arguments.trace, arguments.requests or (QUICK_REQUESTS if arguments.quick else REQUESTS))

@@ -10,6 +10,7 @@ APART = {
     "fleets": "bench.fleets.runs",
     "folder": "bench.folder.runs",
     "eviction": "bench.eviction",
+    "fair_disk": "bench.fair_disk",
     "record": "bench.record",
     "explain": "bench.explain",
     "encryption": "bench.encryption",

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from bench import __main__ as command
-from bench import report
-from bench.harness import Findings
+from bench import fair_disk, report
+from bench.harness import Findings, Options
 from bench.replay import agents, trace
 from bench.replay.arrival import Arrival
 
@@ -51,7 +51,15 @@ def test_the_turns_of_an_agent_share_blocks_and_two_sessions_share_none(tmp_path
 
 
 @pytest.mark.parametrize(
-    "call", ["replay", "--requests 5", "replay --trace {}.gone", "burst --trace {}", "replay --trace {} --requests 0"]
+    "call",
+    [
+        "replay",
+        "fair_disk",
+        "--requests 5",
+        "replay --trace {}.gone",
+        "burst --trace {}",
+        "replay --trace {} --requests 0",
+    ],
 )
 def test_a_wrong_call_ends_with_2(file, call, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["bench", *call.format(file).split()])
@@ -72,6 +80,17 @@ def test_the_replay_runs_only_with_a_trace_and_keeps_the_other_results(file, tmp
     others, replay = (json.loads((tmp_path / name).read_text()) for name in ("result.json", "replay/result.json"))
     assert set(others["configuration"]["names"]) == command.BENCHMARKS.keys() - command.APART.keys()
     assert replay["configuration"]["names"] == ["replay"]
+
+
+def test_the_benchmark_of_a_fair_disk_tier_finds_the_hits_that_a_flood_takes(monkeypatch):
+    """A document is asked for again after 20 requests, in which the flood writes the tier's size."""
+    monkeypatch.setattr(fair_disk, "CASES", [fair_disk.Case(None, writers=2, has_flood=True)])
+    monkeypatch.setattr(fair_disk, "WARM_UP", 0.0)
+    prompts = [[number, number + 1] if number % 80 else [0, 1] for number in range(0, 800, 4)]
+    found = fair_disk.run(
+        trace.Trace("t", [Arrival(0.0, one, 0, 0) for one in prompts]), Options(quick=True, say=print)
+    )
+    assert "| 0.0% | 4.5% | +4.5 |" in found.tables[-1]
 
 
 def test_a_benchmark_that_fails_keeps_the_earlier_results(file, tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ import heapq
 import math
 import os
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from kvledger.ageing import WriteHistory, goes_first
@@ -46,6 +46,33 @@ class Candidate(NamedTuple):
         return self.at(self.path, self.subfolder) == self._replace(used_ns=self.used_ns + self.ahead_ns, ahead_ns=0)
 
 
+class Queue:
+    """Candidates, each once, with the oldest first. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.heap: list[Candidate] = []
+        self._known: set[Candidate] = set()
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.heap) >= MOST_CANDIDATES
+
+    def reaches(self, used_ns: float) -> bool:
+        """Whether a file is unused since that time."""
+        return bool(self.heap) and self.heap[0].used_ns <= used_ns
+
+    def push(self, files: Iterable[Candidate]) -> None:
+        for file in files:
+            if file not in self._known:
+                self._known.add(file)
+                heapq.heappush(self.heap, file)
+
+    def pop(self) -> Candidate:
+        file = heapq.heappop(self.heap)
+        self._known.remove(file)
+        return file
+
+
 class Candidates:
     """Thread-safe, and makes no call to the disk. A candidate may have been used or deleted since somebody saw it."""
 
@@ -54,9 +81,7 @@ class Candidates:
         self._history = WriteHistory()
         self._unseen_writes = 0
         """The bytes that the tier had when the history began, until a sample has shown how old they are."""
-        self._plain: list[Candidate] = []  # a heap
-        self._superseded: list[Candidate] = []  # a heap
-        self._known: set[Candidate] = set()
+        self._plain, self._superseded = Queue(), Queue()
         self._due_ns = -math.inf
 
     def note_writes(self, now_ns: int, written_bytes: int, used_bytes: int) -> None:
@@ -72,33 +97,30 @@ class Candidates:
 
     def add_sample(self, files: Sequence[Candidate], *, is_whole_tier: bool) -> None:
         plain = sorted(file for file in files if not file.is_superseded)
-        kept = plain[: math.ceil(KEPT_SHARE * len(plain))]
-        due = kept if is_whole_tier else plain[: math.ceil(DUE_SHARE * len(plain))]
         with self._lock:
             if self._unseen_writes:
                 self._history.reach_back([(file.used_ns, cost(file.size)) for file in files], self._unseen_writes)
                 self._unseen_writes = 0
-            if due:
-                self._due_ns = due[-1].used_ns
-            self._push(self._plain, kept if len(self._plain) < MOST_CANDIDATES else due)
+            self._add_plain(plain, is_whole_tier=is_whole_tier)
         self.add_superseded([file for file in files if file.is_superseded])
+
+    def _add_plain(self, plain: list[Candidate], *, is_whole_tier: bool) -> None:
+        kept = plain[: math.ceil(KEPT_SHARE * len(plain))]
+        due = kept if is_whole_tier else plain[: math.ceil(DUE_SHARE * len(plain))]
+        if due:
+            self._due_ns = due[-1].used_ns
+        self._plain.push(due if self._plain.is_full else kept)
 
     def add_superseded(self, files: Sequence[Candidate]) -> None:
         """A later sample finds the files that get no place here."""
         with self._lock:
-            if len(self._superseded) < MOST_CANDIDATES:
-                self._push(self._superseded, files)
-
-    def _push(self, heap: list[Candidate], files: Sequence[Candidate]) -> None:
-        for file in files:
-            if file not in self._known:
-                self._known.add(file)
-                heapq.heappush(heap, file)
+            if not self._superseded.is_full:
+                self._superseded.push(files)
 
     def oldest_ns(self) -> int:
         """The last use of the oldest file that is not superseded; 0 if it is unknown."""
         with self._lock:
-            return self._plain[0].used_ns if self._plain else 0
+            return self._plain.heap[0].used_ns if self._plain.heap else 0
 
     def take(self, wanted_bytes: float, *, has_new_sample: bool) -> list[Candidate]:
         """The next files to delete. They have fewer bytes if the choice needs another sample."""
@@ -108,22 +130,23 @@ class Candidates:
         taken = self.take_superseded(wanted_bytes, oldest_ns or math.inf)
         wanted_bytes -= sum(cost(file.size) for file in taken)
         with self._lock:
-            while wanted_bytes > 0 and self._plain and self._plain[0].used_ns <= self._due_ns:
-                taken.append(self._pop(self._plain))
-                wanted_bytes -= cost(taken[-1].size)
+            while wanted_bytes > 0 and (file := self._next_plain()):
+                taken.append(file)
+                wanted_bytes -= cost(file.size)
         return taken
 
     def take_superseded(self, wanted_bytes: float, oldest_ns: float) -> list[Candidate]:
         """The superseded files that go before a file whose last use was at `oldest_ns`."""
         taken = []
         with self._lock:
-            heap, history = self._superseded, self._history
-            while wanted_bytes > 0 and heap and goes_first(history.age(heap[0].used_ns), history.age(oldest_ns)):
-                taken.append(self._pop(heap))
-                wanted_bytes -= cost(taken[-1].size)
+            while wanted_bytes > 0 and (file := self._next_superseded(oldest_ns)):
+                taken.append(file)
+                wanted_bytes -= cost(file.size)
         return taken
 
-    def _pop(self, heap: list[Candidate]) -> Candidate:
-        file = heapq.heappop(heap)
-        self._known.remove(file)
-        return file
+    def _next_plain(self) -> Candidate | None:
+        return self._plain.pop() if self._plain.reaches(self._due_ns) else None
+
+    def _next_superseded(self, oldest_ns: float) -> Candidate | None:
+        heap, age = self._superseded.heap, self._history.age
+        return self._superseded.pop() if heap and goes_first(age(heap[0].used_ns), age(oldest_ns)) else None

@@ -23,6 +23,7 @@ from kvledger.runtime.clock import real_time
 from kvledger.tiers.disk import layout
 from kvledger.tiers.disk.candidates import Candidate, Candidates
 from kvledger.tiers.disk.distance import Call, Distance
+from kvledger.tiers.disk.fair import FairCandidates
 from kvledger.tiers.disk.layout import SUBFOLDERS
 from kvledger.tiers.disk.locks import locked
 from kvledger.tiers.disk.space import Space
@@ -62,8 +63,7 @@ class Limit:
         self._access = access
         self._size = size
         self._distance = distance
-        self._is_fair = is_fair
-        self.candidates = Candidates()
+        self.candidates = FairCandidates() if is_fair else Candidates()
         self._quota = 0
         self._quota_until = -math.inf
 
@@ -141,6 +141,8 @@ class Limit:
             return
         if not self.candidates.knows_age(oldest_ns):
             self._sample()
+        elif isinstance(self.candidates, FairCandidates) and self.candidates.is_outdated():
+            self.candidates.weigh(self._look().files)  # a scheduler writes no files, so it takes no other samples
         if due := self.candidates.take_superseded(excess, oldest_ns):
             self.release(_places(self._delete(due)))
 
@@ -192,6 +194,9 @@ class Limit:
         usage.count(_places(gone), -1)
         last = gone[-1]
         oldest_ns = self.candidates.oldest_ns() if last.is_superseded else last.used_ns
+        if isinstance(self.candidates, FairCandidates) and 0 < (before_ns := usage.oldest_ms * 10**6) <= time.time_ns():
+            # Customers lose files of very different ages. Only the youngest of these files gives a steady figure.
+            oldest_ns = before_ns if last.is_superseded else max(before_ns, oldest_ns)
         usage.oldest_ms = max(0, oldest_ns // 10**6)
         if not (last.is_superseded or last.ahead_ns):
             usage.evicted_after_ms = max(1, time.time_ns() // 10**6 - usage.oldest_ms)

@@ -35,9 +35,12 @@ class Usage:
     written: int
     """The bytes of all writes so far."""
     oldest_ms: int
-    """The last use of the oldest file that is not superseded, as of the last eviction; 0 before the first eviction."""
+    """The last use of the oldest file that is not superseded, as of the last eviction; 0 before the first eviction.
+
+    With `fair_disk`, it is the latest use of any such file that was evicted.
+    """
     evicted_after_ms: int
-    """How long the last evicted file was unused, without superseded states; 0 before the first such eviction."""
+    """How long ago `oldest_ms` was at the last eviction, without superseded states; 0 before the first such eviction."""
 
     @classmethod
     def read(cls, file: int) -> "Usage":
