@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from harness.store_secret import store_secret
 from kvledger import labels
 from kvledger.cli import masters
 from kvledger.mooncake.master_http import list_keys
@@ -20,6 +21,7 @@ from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.releases import until
 from tests.support.secret_files import FIRST, SECOND, write_secrets
 from tests.support.tenants import store_with_tenants
+from tests.support.volumes import read_only_view
 
 WHOLE = len(PROMPT)
 LEAVES, STAYS = "-le@ves/ [bold].*\n\udcff ü", "stays"
@@ -114,8 +116,9 @@ def test_each_place_is_scanned_once(start):
     assert (listings.call_count, searches.call_count, subfolders.call_count) == (1, 0, layout.SUBFOLDERS)
 
 
-def test_a_named_tenant_forgets_only_its_own_customer(start):
-    engines = [start(tenant_id=tenant) for tenant in ("default", "ours", "theirs")]
+def test_a_named_tenant_forgets_only_its_own_customer_and_needs_no_other_tenants_secret(start, tmp_path):
+    theirs = start(tenant_id="theirs", secret_file=write_secrets(tmp_path / "secret", FIRST))
+    engines = [start(), start(tenant_id="ours"), theirs]
     for engine in engines:
         serve(engine, LEAVES)
     assert forget(tenant_id="ours").exit_code == 0
@@ -144,6 +147,24 @@ def test_without_a_store_the_files_go_and_a_missing_disk_tier_fails(local, folde
     done = forget(LEAVES, "--disk-dir", tmp_path / "unmounted")
     assert (done.exit_code, "5 files removed" in done.output, "not here now" in done.output) == (1, True, True)
     assert "le@ves" not in done.output
+
+
+def test_files_in_a_read_only_disk_tier_fail(local, folder, tmp_path):
+    with live_engine(local, disk_dir=str(folder.root)) as engine:
+        serve(engine, LEAVES)
+    with read_only_view(folder.root, tmp_path / "view") as view:
+        done = forget(LEAVES, "--disk-dir", view, embedded_dir=tmp_path / "no store")
+    assert (done.exit_code, "5 files stay" in done.output) == (1, True)
+
+
+def test_during_a_store_upgrade_both_stores_forget(store, local):
+    for one in (store, local):
+        with live_engine(one, cache_prefix="upgrade") as engine:
+            serve(engine, LEAVES)
+    both = f"{store.master_address} to {local.master_address}"
+    ports = [f"--old-master-http=127.0.0.1:{store.metrics_port}", f"--master-http=127.0.0.1:{local.metrics_port}"]
+    done = forget(LEAVES, *ports, master_server_address=both, store_secret=store_secret())
+    assert (done.exit_code, "10 objects removed" in done.output) == (0, True), done.output
 
 
 def test_a_dead_master_fails_after_the_files_have_gone(start, folder):

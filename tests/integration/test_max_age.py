@@ -165,6 +165,13 @@ def test_a_sweep_that_fails_is_reported(start, clock):
     assert faults.counts() == {"sweep failed": 1}
 
 
+def test_an_engine_says_that_the_files_of_mooncakes_ssd_tier_do_not_expire(start, caplog):
+    start()
+    assert "SSD tier" not in caplog.text
+    start(enable_offload=True, disk_dir=None)
+    assert "max_age_s cannot remove the files of Mooncake's SSD tier" in caplog.text
+
+
 def test_an_idle_engine_with_its_own_master_sweeps(local, client, folder):
     with live_engine(local, max_age_s=SHORT_S, disk_dir=str(folder.root)) as engine:
         place(client, folder, time.time() - SHORT_S)

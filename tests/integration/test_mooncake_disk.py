@@ -15,6 +15,7 @@ from typer.testing import CliRunner
 from harness.cluster import running_master
 from kvledger.cli.app import app
 from kvledger.keys import KeySpace
+from kvledger.labels import Label, customer_of
 from kvledger.local_store.attachment import ensure_local_store, resize_local_store, show_local_store
 from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
@@ -162,20 +163,23 @@ def test_a_get_that_is_larger_than_the_owners_buffer_arrives(host):
     assert host.objects(size=MIB).right(range(40)) == list(range(40))
 
 
-def test_clear_fails_while_files_remain_and_its_remedy_removes_them(host):
-    keys = KeySpace(namespace="ns").object_keys(shard=0, names=[b"a", b"b"])
+@pytest.mark.parametrize("command", ["clear ns --force --yes", "forget --cache-salt a"])
+def test_a_removal_fails_while_files_remain_and_its_remedy_removes_them(host, command):
+    label = Label(customer_of("a"))
+    keys = KeySpace(namespace="ns").object_keys(shard=0, names=[b"a" + label.suffix, b"b" + label.suffix])
     host.start()
     memory = ctypes.create_string_buffer(4096)
     assert host.objects().client.put(keys, [[ctypes.addressof(memory)]] * 2, [[4096]] * 2) == [0, 0]
     wait_until(lambda: read_space(host.values["master_http"]).used.get("disk") == 2 * 4096)
     config = json.dumps({"kv_connector_extra_config": host.values | {"ssd_tier_dir": None}})
-    clear = ["clear", "ns", "--force", "--yes", "--kv-transfer-config", config]
+    clear = [*command.split(), "--kv-transfer-config", config]
+    files = set(files_in(host.disk))  # the signals of `forget` will get files, too
     for flags in ([], ["--disk-dir", str(host.disk)]):
         first = CliRunner().invoke(app, clear + flags)
-        assert (first.exit_code, "files remain" in first.output, len(files_in(host.disk))) == (1, True, 2)
+        assert (first.exit_code, "files remain" in first.output, len(files & {*files_in(host.disk)})) == (1, True, 2)
     host.end(signal.SIGKILL)
     CliRunner().invoke(app, [*clear, "--ssd-tier-dir", str(host.disk)])
-    assert files_in(host.disk) == []
+    assert files.isdisjoint(files_in(host.disk))
 
 
 @pytest.mark.deep

@@ -20,7 +20,7 @@ from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console,
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
 from kvledger.errors import StoreError
 from kvledger.expiry import patterns
-from kvledger.keys import KEY_END, SIGNAL_GROUP, forget_signal, group_in
+from kvledger.keys import KEY_END, SIGNAL_GROUP, forget_signal, group_in, tenant_tag
 from kvledger.labels import NO_LABEL, Label
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.mooncake.client import StoreClient
@@ -30,8 +30,10 @@ from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.secret_file import read_secrets, read_store_secrets
 from kvledger.settings.storage import Storage
+from kvledger.tiers.interface import Selects
 
 KEYS_PER_CALL = 4096
+_BEHIND_CUSTOMER = f"(?:{labels.TIMES})?(?:{labels.IN_MEMORY})?{KEY_END}"
 OUT_OF_REACH = (
     "not reached: the local prefix cache of running engines, from which a further request with this salt saves the KV "
     "again; request logs (record_dir); and objects of kvledger 0.9.0 or earlier, which have no label. Restart the "
@@ -75,36 +77,40 @@ def forget(
 
 
 class _Selection:
-    """The keys to remove: those of a customer, or else the expired ones. It notes what it cannot tell of the keys it sees."""
+    """The keys to remove: those of a customer, or else the expired ones.
 
-    def __init__(self, customer: str, secrets: Sequence[Secret], tags: Sequence[str]) -> None:
+    `tenant` is the `tenant_tag` of these keys, or empty for all tenants.
+    """
+
+    def __init__(self, customer: str, secrets: Sequence[Secret], tenant: str) -> None:
         self.customer = customer
+        self.tenant = tenant
         self.keyed = [Label(customer).keyed(secret) for secret in secrets]
         self.unknown = Counter[str]()
-        """For each secret that the command lacks, how many objects have a customer that is keyed with it."""
-        self._known = {"", *(label.secret for label in self.keyed)}
+        """For each secret that the command lacks, how many keys had a customer that is keyed with it."""
         self._now = time.time()
-        self.pattern = self.pattern_for(tags)
-        self._search = re.compile(self.pattern).search
 
-    def pattern_for(self, tags: Sequence[str]) -> str:
-        """Whoever reads tenantless keys also sees all tenants in `kvledger keys`, and so forgets for all of them."""
-        tenant = "" if "" in tags else tags[0]
+    def pattern(self, tenant: str) -> str:
         if not self.customer:
             return (tenant and f"{tenant}(?:{labels.CUSTOMER})?") + patterns.expired(self._now)
         digests = "|".join([self.customer, *(label.customer for label in self.keyed)])
-        return f"{tenant}_c(?:{digests})(?:{labels.TIMES})?(?:{labels.IN_MEMORY})?{KEY_END}"
+        return f"{tenant}_c(?:{digests}){_BEHIND_CUSTOMER}"
 
-    def __call__(self, key: str) -> bool:
-        if self._search(key):
-            return True
-        found = self.customer and _KEYED.search(key)
-        if found and found[1] not in self._known:
-            self.unknown[found[1]] += 1
-        return False
+    def selects(self, tenant: str) -> Selects:
+        """Selects what `pattern` matches, and notes the keys that it cannot judge."""
+        is_selected = re.compile(self.pattern(tenant)).search
+        if not self.customer:
+            return is_selected
+        not_known = "".join(f"(?!{label.secret})" for label in self.keyed)
+        keyed = f"[0-9a-f]{{{labels.DIGEST_DIGITS}}}{not_known}([0-9a-f]{{{labels.SECRET_DIGITS}}})"
+        other_secret = re.compile(f"{tenant}_c{keyed}{_BEHIND_CUSTOMER}").search
 
+        def selects(key: str) -> object:
+            if found := other_secret(key):
+                self.unknown[found[1]] += 1
+            return is_selected(key)
 
-_KEYED = re.compile(rf"_c[0-9a-f]{{{labels.DIGEST_DIGITS}}}([0-9a-f]{{{labels.SECRET_DIGITS}}})[_@]")
+        return selects
 
 
 @dataclasses.dataclass
@@ -135,7 +141,9 @@ def remove(
         if not masters.only_files(given, master_http, files):
             stores.append((masters.find(stack, given, master_http), master_http))
         secrets = _secrets(given, stores[-1][0] if stores else None) if cache_salt else ()
-        selection = _Selection(labels.customer_of(cache_salt), secrets, stored.tags_read_by(given))
+        # No pattern matches only the tenantless keys, so a tenant that reads those forgets for all tenants.
+        tenant = "" if given.read_tenantless else tenant_tag(given.tenant_id)
+        selection = _Selection(labels.customer_of(cache_salt), secrets, tenant)
         clients = []
         for storage, address in stores:
             with masters.noting_failure(files, failures):
@@ -145,12 +153,12 @@ def remove(
                 "the store took no note for the engines, so those with write_back may save the KV again"
             )
         with files.clearing():
-            removed_files = files.remove(selection, re.compile(selection.pattern_for([""])).search)
+            removed_files = files.remove(selection.selects(tenant), in_buckets=selection.selects(""))
             for client, storage, address in clients:
                 with masters.noting_failure(files, failures):
                     _remove_from_memory(client, storage, address, selection, outcome)
         has_ssd_tier = files.has_running_tier() or any(leftovers.has_ssd_tier(storage) for storage, _ in stores)
-        outcome.gaps += leftovers.staying(command, files.staying(selection), has_ssd_tier=has_ssd_tier)
+        outcome.gaps += leftovers.staying(command, files.staying(selection.selects(tenant)), has_ssd_tier=has_ssd_tier)
         outcome.gaps += leftovers.missing(command, given, files)
         outcome.gaps += _unknown_secrets(selection)
         outcome.doubts += leftovers.doubts(command, given, files)
@@ -203,7 +211,7 @@ def _remove_from_memory(
     if listing is not None and (others := masters.other_tenants(storage.settings, listing.tenants)):
         (outcome.doubts if "tenant_id" in storage.settings.sources else outcome.gaps).append(others)
     if listing is None or listing.is_blind:
-        removed = stored.remove(client, selection.pattern, force=True)
+        removed = stored.remove(client, selection.pattern(selection.tenant), force=True)
         outcome.objects += removed
         if selection.customer:
             (outcome.doubts if removed else outcome.gaps).append(
@@ -211,7 +219,7 @@ def _remove_from_memory(
                 "stay unseen. Check that the command has the engines' secret and tenant_id, or add --master-http HOST:PORT"
             )
         return
-    keys = list(filter(selection, listing.keys))
+    keys = list(filter(selection.selects(selection.tenant), listing.keys))
     for first in range(0, len(keys), KEYS_PER_CALL):
         some = keys[first : first + KEYS_PER_CALL]
         codes = client.remove(some)

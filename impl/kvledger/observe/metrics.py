@@ -105,7 +105,7 @@ WRITE_BACK = _metric(
     Type.COUNTER,
     "write_back_blocks_total",
     "Blocks that write-back deferred, by outcome: saved, lost (evicted before a save succeeded), or cleared (by a "
-    "cache reset, a sleep or new weights)",
+    "cache reset, a sleep, new weights or max_age_s)",
     "result",
 )
 LEASE_CALLS = _metric(

@@ -42,6 +42,10 @@ PREFETCH_SHARE = 0.25
 KEPT_SHARE = 0.25
 UNKNOWN_STORE_BYTES = 4 << 30
 WATCH_LIMIT_S = 300.0
+EXPIRED_FILES_STAY = (
+    "kvledger: max_age_s cannot remove the files of Mooncake's SSD tier, although no engine loads them after that age; "
+    "use disk_dir instead (docs/guides/customers.md#limit-the-age-of-kv)"
+)
 UNKNOWN_RUNNER = (
     "kvledger: this engine's model runner is unknown, so its output is not checked for NaN "
     "(docs/reference/limits.md#the-nan-check)"
@@ -70,10 +74,7 @@ def make_scheduler_side(
     recompute_failed_loads(config)
     say_compression(settings, keys)
     say_secrets(storage, keys, saves=settings.saves_as(config.kv_role))
-    if settings.start_without_store and storage.is_direct and not storage.is_local:
-        logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
-    if not storage.is_local and (line := tenant_check.warning(storage)):
-        logger.warning("kvledger: %s", line)
+    say_limits(storage)
     meter = Meter(clock)
     health = store_health(settings, "lookups", clock)
     tiers = start_tiers(connect, storage, keys, health, meter)
@@ -248,3 +249,14 @@ def say_compression(settings: Settings, keys: KeySpace) -> None:
             "kvledger: compression = 'zstd' packs no new object, because that needs bf16 KV, and staged transfers with "
             "checksums; set transfer_mode to staged and integrity to on, or remove the setting"
         )
+
+
+def say_limits(storage: Storage) -> None:
+    """Warn of settings that cannot have their full effect with this store."""
+    settings = storage.settings
+    if settings.start_without_store and storage.is_direct and not storage.is_local:
+        logger.warning("kvledger: start_without_store has no effect, because direct transfers are tested at the start")
+    if not storage.is_local and (line := tenant_check.warning(storage)):
+        logger.warning("kvledger: %s", line)
+    if settings.max_age_s is not None and storage.has_ssd_tier:
+        logger.warning(EXPIRED_FILES_STAY)

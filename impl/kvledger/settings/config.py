@@ -595,8 +595,9 @@ class Settings:
     max_age_s: int | None = setting(
         None,
         config_values.optional(config_values.count(at_least=10, at_most=366 * 86_400)),
-        "The age in seconds after which stored KV is no longer loaded from any tier, and is removed. Set it to the same "
-        "value on all engines, from 10 s to a year. By default, KV stays until it is evicted.",
+        "[The age](docs/guides/customers.md#limit-the-age-of-kv) in seconds after which stored KV is no longer loaded "
+        "from any tier, and is removed. Give all engines and storage nodes the same value, from 10 s to a year. By "
+        "default, KV stays until it is evicted.",
         group=Group.STORAGE,
         hits=Hits.LOST_IF_LOW,
     )
