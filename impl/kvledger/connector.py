@@ -261,9 +261,8 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
     ) -> tuple[bool, dict[str, Any] | None]:
         if self._sides.obstacle:
             return False, None
-        receipt = self.scheduler_side.receipt(request)
         self.scheduler_side.finished(request)
-        return False, receipt
+        return False, self.scheduler_side.receipt(request)
 
     def register_finished_partial_tail(
         self, request: "Request", block_ids: tuple[list[int], ...], partial_tail_offloads: list[tuple[int, int, int]]

@@ -12,7 +12,7 @@ from kvledger.settings import NAME
 from kvledger.settings.config import Settings
 from kvledger.settings.place import settings_here
 from kvledger.settings.transfer_config import expandable_variable, moves_nothing
-from kvledger.vllm_glue import loading
+from kvledger.vllm_glue import loading, retention_fields
 from kvledger.vllm_glue.front_end import allow_expandable_segments, before_config_checks, on_engine_config
 from kvledger.vllm_glue.interface import check_rank_names
 
@@ -25,6 +25,7 @@ def register() -> None:
 
     with contextlib.suppress(ValueError):  # the name is registered already
         KVConnectorFactory.register_connector(NAME, "kvledger.connector", NAME)
+    retention_fields.note_plugin()
     before_config_checks(_refuse_replacement)
     allow_expandable_segments(_checks_own_memory)
     loading.around_model_config(loaded_files.reading_config)
@@ -37,6 +38,15 @@ def _check_engine(vllm_config: Any) -> None:
     for own in _single_connectors(vllm_config.kv_transfer_config):
         if connector := _own_class(own):
             connector.check_engine(vllm_config, own)
+            if _settings_of(own).retention_fields:
+                retention_fields.install()
+
+
+def _settings_of(own: Any) -> Settings:
+    try:
+        return settings_here(own.kv_connector_extra_config, os.environ)
+    except KvledgerError:  # the connector reports it, unless a subclass mends the settings first
+        return Settings()
 
 
 def _watch_load(vllm_config: Any) -> None:
@@ -45,10 +55,7 @@ def _watch_load(vllm_config: Any) -> None:
         share_vllm_logging()
         check_rank_names()
         loading.on_weight_files(loaded_files.loader_found)
-        try:
-            settings = settings_here(own.kv_connector_extra_config, os.environ)
-        except KvledgerError:  # the connector reports it, unless a subclass mends the settings first
-            settings = Settings()
+        settings = _settings_of(own)
         if moves_nothing(settings, own):
             settings = None
     loaded_files.begin_load(vllm_config, settings)

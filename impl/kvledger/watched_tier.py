@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from kvledger.errors import KvledgerError
+from kvledger.labels import label_in
 from kvledger.mooncake.answers import answer_name
 from kvledger.observe import metrics, state
 from kvledger.observe.meter import Meter
@@ -181,7 +182,11 @@ class WatchedTier:
         return self.health.is_lost or self._writes.rests(f"{self.tier.name} write")
 
     def write(self, objects: Sequence[Stored], *, durable: bool) -> None:
-        """Write the objects that the tier lacks, and count them. Raises OSError."""
+        """Write the objects that the tier lacks, and count them. Raises OSError.
+
+        All KV reaches a tier through here, so this is what keeps the blocks of `disk: false` out of every tier.
+        """
+        objects = [one for one in objects if not label_in(one.key).in_memory]
         begun = running_time()
         write_new = partial(self._cipher.write_new, self.tier) if self._cipher else self.tier.write_new
         with self._guarded():

@@ -1,16 +1,22 @@
 """Receipts, as vLLM's real scheduler hands them to the front end. vLLM's count of cached tokens judges each receipt."""
 
+import time
+
 import pytest
 from vllm import SamplingParams
 from vllm.v1.request import Request, RequestStatus
 
 from harness.faults import Fault
+from kvledger.expiry import periods
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler import receipts
 from kvledger.scheduler.lookup.load_cost import LoadCost
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
+from kvledger_conformance.engine.oracle import LAYERS
 from tests.support.late_sibling import BESIDE_LATE_SIBLING, TWO_KVLEDGERS, LateSibling
-from tests.support.live import PROMPT
+from tests.support.limits import HANG_S
+from tests.support.live import PROMPT, SHAPE
 from tests.support.ranks import hold
 
 pytestmark = pytest.mark.vllm_interface
@@ -18,6 +24,7 @@ pytestmark = pytest.mark.vllm_interface
 KEY = "kvledger_receipt"
 ASKS = {"kvledger": {"receipt": True}}
 LONGER = [*PROMPT, *range(300, 312)]
+BLOCK_BYTES = len(LAYERS) * SHAPE.block_size * 8
 
 
 class Front:
@@ -94,6 +101,11 @@ def test_a_receipt_splits_the_prompt_among_the_tiers(engines, tmp_path):
         "from_other_connector": 0,
         "computed": 12,
         "reason": "no_hit",
+        "accepted_tokens": 32,
+        "in_memory": False,
+        "kept_tokens": 0,
+        "kept_s": 0,
+        "expires_in_s": None,
     }
     assert told(front.ask(LONGER)) == (28, 0, 4, "full_hit")
 
@@ -192,6 +204,79 @@ def test_of_two_kvledgers_in_one_engine_the_first_gives_the_receipt(engines):
     engines().serve("writer", PROMPT)
     receipt = Front(engines(**TWO_KVLEDGERS)).ask(PROMPT)
     assert (receipt["from_other_connector"], receipt["reason"]) == (16, "full_hit")
+
+
+def asking(**options):
+    return {"kvledger": {"receipt": True, **options}}
+
+
+def promised(receipt):
+    return receipt["accepted_tokens"], receipt["kept_tokens"], receipt["kept_s"]
+
+
+@pytest.mark.parametrize("model", [{}, {"windows": (None, 4)}, {"windows": (None, STATE)}], ids=str)
+@pytest.mark.parametrize("tokens", [3, 20, 23])
+@pytest.mark.parametrize("options", [{}, {"max_store_tokens": 9}, {"store": False}, {"stroe": False}], ids=str)
+def test_another_engine_hits_the_accepted_tokens(engines, model, tokens, options):
+    receipt = Front(engines(**model)).ask(LONGER[:tokens], asking(keep="10m", **options))
+    hit = engines(**model).serve("longer", [*LONGER[:tokens], 1, 2])
+    assert promised(receipt) == (hit, hit, 600 if hit else 0)
+
+
+def test_a_receipt_does_not_show_whether_the_store_had_the_accepted_tokens(reader):
+    front = reader()
+    for keep in (True, "10m"):
+        asks = asking(load=False, keep=keep)
+        assert front.engine.scheduler.reset_prefix_cache()
+        assert front.ask(PROMPT, asks) == front.ask(range(400, 420), asks)
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, (20, 20, 86_400)),
+        ({"max_kept_bytes": 2 * BLOCK_BYTES}, (20, 8, 86_400)),
+        ({"max_kept_bytes": 0}, (20, 0, 0)),
+        ({"enable_lookup": False}, (20, 0, 0)),
+        ({"role": "kv_consumer"}, (0, 0, 0)),
+        ({"write_policy": "write_back"}, (20, 20, 86_400)),
+        ({"windows": (None, STATE), "max_kept_bytes": 2 * BLOCK_BYTES}, (20, 0, 0)),
+    ],
+    ids=str,
+)
+def test_a_receipt_tells_what_the_engine_grants_of_a_keep(engines, settings, expected):
+    assert promised(Front(engines(**settings)).ask([*PROMPT, 1], asking(keep="48h"))) == expected
+
+
+def test_an_engine_that_does_not_save_keeps_what_it_has_loaded(engines):
+    engines().serve("writer", PROMPT)
+    assert promised(Front(engines(role="kv_consumer")).ask(LONGER, asking(keep=60))) == (0, 20, 60)
+
+
+def test_the_save_limit_cuts_the_accepted_tokens(engines):
+    front = Front(engines())
+    front.engine.connector.scheduler_side.save_limit._memory_bytes = 3 * BLOCK_BYTES
+    front.engine.connector.scheduler_side.save_limit._readings.close()  # the master would correct that size
+    assert promised(front.ask(PROMPT, asking(keep=60))) == (8, 8, 60)
+    assert len(front.engine.stored_keys()) == 2
+
+
+def test_nothing_is_kept_beyond_the_period(engines, monkeypatch):
+    monkeypatch.setattr(periods, "end_of_period", lambda _: end)
+    end = time.time() + 500
+    receipt = Front(engines(max_age_s=86_400)).ask(PROMPT, asking(keep="1h"))
+    assert 500 - HANG_S < receipt["expires_in_s"] <= receipt["kept_s"] <= 500
+
+
+@pytest.mark.parametrize(("has_tier", "disk", "accepted"), [(False, True, 0), (True, True, 20), (True, False, 0)])
+def test_with_a_dead_master_only_a_disk_tier_accepts_tokens(engines, tmp_path, has_tier, disk, accepted):
+    front = Front(engines(**{"disk_dir": str(tmp_path)} if has_tier else {}))
+    for client in front.engine.clients.values():
+        client.add(Fault(operation="exists", code=int(Code.RPC_FAIL)))
+    receipt = front.ask(PROMPT, asking(keep=60, disk=disk))
+    front.engine.await_files()
+    assert (promised(receipt), receipt["in_memory"]) == ((accepted, 0, 0), not disk)
+    assert len(list(DiskTier(tmp_path).entries())) == accepted // SHAPE.block_size
 
 
 def test_the_manual_names_each_reason_of_a_receipt(request):

@@ -13,6 +13,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from harness.cluster import running_master
 from harness.faults import Fault
+from kvledger.expiry import periods
 from kvledger.mooncake.codes import Code
 from kvledger.mooncake.master_http import list_keys
 from kvledger.observe import metrics
@@ -84,18 +85,18 @@ def hints(*actions: tuple[str, dict[str, object]], version: str = "1.0", protoco
 
 
 def submit(
-    engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None, answer=2, **options
+    engine: LiveEngine, prompt, keep: object = False, kv_hints=None, session_id=None, answer=2, salt=None, **options
 ) -> None:
     extra = {"kv_transfer_params": {"kvledger": {"keep": keep, **options}}} if keep or options else None
     params = SamplingParams(temperature=0, max_tokens=answer, ignore_eos=True, extra_args=extra)
-    named = {"block_hasher": engine.hasher, "kv_hints": kv_hints, "session_id": session_id}
+    named = {"block_hasher": engine.hasher, "kv_hints": kv_hints, "session_id": session_id, "cache_salt": salt}
     engine.submit(Request(str(next(NUMBERS)), prompt, params, None, **named))
 
 
-def serve(engine: LiveEngine, prompt: list[int], keep: object = False, kv_hints=None, session_id=None) -> set[str]:
+def serve(engine: LiveEngine, prompt, keep: object = False, kv_hints=None, session_id=None, salt=None) -> set[str]:
     """Returns the keys that the request has added to the store."""
     before = stored(engine)
-    submit(engine, prompt, keep, kv_hints, session_id)
+    submit(engine, prompt, keep, kv_hints, session_id, salt=salt)
     engine.run_to_idle()
     return stored(engine) - before
 
@@ -229,6 +230,46 @@ def test_the_oldest_prefix_gives_way_at_max_kept_bytes(engines, evict):
     first, second = serve(engine, PROMPT, "1h"), serve(engine, [1, *PROMPT], "1h")
     evict(first)
     assert (stored(engine), faults(engine)["keep cut short"]) == (second, 1)
+
+
+def test_the_customer_that_keeps_most_gives_way(engines, evict):
+    engine = engines(max_kept_bytes=12 * BLOCK_BYTES)
+    quiet = serve(engine, PROMPT, "1h", salt="quiet")
+    *earlier, last = (serve(engine, [number, *PROMPT], "1h", salt="flood") for number in range(4))
+    evict(set().union(*earlier[:-1]))
+    assert (len(quiet), len(last), len(stored(engine))) == (5, 5, 12)
+    assert quiet | last <= stored(engine)
+
+
+@pytest.mark.vllm_interface
+def test_a_hint_reaches_only_the_leases_of_its_own_customer(engines, evict, skipped):
+    engine = engines()
+
+    def retain(ttl_s):
+        return hints((RETAIN, {"lease_id": "agent", "ttl_s": ttl_s}))
+
+    short = serve(engine, PROMPT, kv_hints=retain(60), salt="short")
+    released = serve(engine, PROMPT, kv_hints=retain(600), salt="releases")
+    kept = serve(engine, PROMPT, kv_hints=retain(600), salt="stays")
+    submit(engine, [1, *PROMPT], kv_hints=retain(600), salt="still runs")
+    kept |= serve(engine, [3], kv_hints=hints((RELEASE, {"lease_id": "agent"})), salt="releases")
+    skipped.s = 100
+    evict(short | released)
+    assert (stored(engine), len(kept)) == (kept, 10)
+
+
+@pytest.mark.parametrize("still_runs", [False, True])
+def test_a_hold_ends_with_its_period(engines, evict, monkeypatch, still_runs):
+    engine, end = engines(max_age_s=86_400), math.inf
+    monkeypatch.setattr(periods, "end_of_period", lambda _: end)
+    submit(engine, PROMPT, "1h", answer=40 if still_runs else 1)
+    engine.step()
+    engine.run(lambda: len(stored(engine)) == 5 and not engine.connector.has_pending_push_work())
+    evict()
+    kept = stored(engine)
+    assert (len(kept), len(engine.scheduler.running)) == (5, still_runs)
+    end = time.time()
+    evict(kept)
 
 
 def test_soft_pins_and_durations_count_against_one_limit(engines, evict, skipped, monkeypatch):

@@ -218,7 +218,7 @@ def hanging_renewer(**fault):
 
 
 def keep(renewer, number):
-    renewer.hold([Hold([bytes([number])], until=1.0)], instead_of=None, soft_pins=0)
+    renewer.hold([Hold([bytes([number])], until=1.0)], instead_of=None)
 
 
 def test_a_renewer_that_hangs_remembers_one_wake_up_and_few_blocks():

@@ -1,7 +1,7 @@
 """Fills in the `Sources` of a request, from vLLM's question for a hit to the request's first step."""
 
 import time
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING, Any
 
 from kvledger.observe import metrics
@@ -129,11 +129,11 @@ class Accounts:
                 sources.local = _local_hit(request, sources.local)
                 state.sources = sources
 
-    def receipt(self, state: RequestState | None) -> dict[str, Any] | None:
+    def receipt(self, state: RequestState, saving: Callable[[Sources], receipts.Saving]) -> dict[str, Any] | None:
         """A request that has ended before its first step gets no receipt."""
-        if state is None or state.sources is None or not self._options.of(state.request).receipt:
+        if state.sources is None or not self._options.of(state.request).receipt:
             return None
-        return receipts.receipt(state.request, state.sources, self._plan)
+        return receipts.receipt(state.request, state.sources, saving(state.sources), self._plan)
 
     def ended(self, state: RequestState) -> None:
         sources = state.offer

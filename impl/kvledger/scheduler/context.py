@@ -20,6 +20,7 @@ from kvledger.scheduler.request_labels import RequestLabels
 from kvledger.scheduler.request_options import Options
 from kvledger.scheduler.write_policy import writes_back
 from kvledger.settings.storage import Storage
+from kvledger.vllm_glue import retention_fields
 from kvledger.vllm_glue.engine import Engine
 
 
@@ -44,7 +45,9 @@ class Context:
         self.settings = self.storage.settings
         self.faults = faults = Faults("scheduler")
         self.writes_back = writes_back(self.settings, self.plan, self.engine.facts)
-        self.options = Options(faults)
+        if self.settings.retention_fields:
+            retention_fields.warn_without_plugin()
+        self.options = Options(faults, self._has_ssd_tier)
         self.adapters = Adapters(full=self.settings.weights_digest == "full")
         media = None if self.settings.trust_media_names else Media(faults)
         if self.engine.facts.numbers_media:
@@ -55,3 +58,8 @@ class Context:
         self.confirmed = ConfirmedBlocks(self.blocks, faults)
         steps_in_flight = self.engine.facts.steps_in_flight
         self.observer = Observer(self.ledger, self.meter, self.recorder, self.names.of, faults, steps_in_flight)
+
+    def _has_ssd_tier(self) -> bool:
+        """A storage node with an SSD tier may join after the engine's start. Only the master's figures show that."""
+        watch = self.observer.store
+        return self.storage.has_ssd_tier or (watch is not None and watch.uses_disks)

@@ -1,14 +1,17 @@
 """The receipt that a request may ask for: its account, without what a client must not learn.
 
 A receipt must not show whether the store had the tokens that were computed. Otherwise a client could test guesses of other
-clients' prompts, where vLLM's `cached_tokens` shows nothing.
+clients' prompts, where vLLM's `cached_tokens` shows nothing. So it counts the tokens that the engine is willing to save, and
+never those that it had to write.
 """
 
-from typing import TYPE_CHECKING, Any
+import math
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.scheduler.lookup.reasons import Reason
+from kvledger.scheduler.retention.requests import Kept
 from kvledger.scheduler.sources import Sources
 
 if TYPE_CHECKING:
@@ -37,7 +40,18 @@ _answered: "WeakSet[Request]" = WeakSet()
 """MultiConnector ends the engine if two children return the same key, and it may have kvledger twice."""
 
 
-def receipt(request: "Request", sources: Sources, plan: GroupPlan) -> dict[str, Any] | None:
+class Saving(NamedTuple):
+    """What becomes of the KV of a request that has ended."""
+
+    accepted: int
+    """The longest hit on the prompt that the request's saves make possible, in tokens."""
+    kept: Kept
+    seconds_left: float
+    """See `RequestLabels`."""
+    in_memory: bool
+
+
+def receipt(request: "Request", sources: Sources, saving: Saving, plan: GroupPlan) -> dict[str, Any] | None:
     """The parameters for the request's answer."""
     if request in _answered:
         return None
@@ -46,6 +60,8 @@ def receipt(request: "Request", sources: Sources, plan: GroupPlan) -> dict[str, 
     local = min(sources.local, sources.hit)
     loaded = min(sources.loaded, sources.hit - local)
     from_disk = None if sources.from_disk is None else min(sources.from_disk, loaded)
+    # A hold also leases blocks that this engine may not save. Only a load proves that the store has those.
+    kept = min(saving.kept.tokens, max(saving.accepted, local + loaded if loaded else 0))
     fields = {
         "tokens": sources.tokens,
         "from_vllm": local,
@@ -55,6 +71,11 @@ def receipt(request: "Request", sources: Sources, plan: GroupPlan) -> dict[str, 
         "from_other_connector": sources.hit - local - loaded,
         "computed": sources.tokens - sources.hit,
         "reason": _reason(sources, plan),
+        "accepted_tokens": saving.accepted,
+        "in_memory": saving.in_memory,
+        "kept_tokens": kept,
+        "kept_s": round(saving.kept.seconds, 3) if kept else 0.0,
+        "expires_in_s": None if saving.seconds_left == math.inf else round(saving.seconds_left, 3),
     }
     return {KEY: fields}
 

@@ -7,6 +7,7 @@ Spec: fewer blocks are `Storable`, and vLLM admits a request beside a hit (`Admi
 
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
 NAME = "kvledger"
 COMMON_LIMIT = "max_offload_tokens"
 """vLLM's own name for `max_store_tokens`, which all its connectors understand."""
-MAX_KEEP_S = 3600.0
-"""A longer duration is cut to this. vLLM has the same limit for its hints."""
+MAX_KEEP_S = 86_400.0
+"""A longer duration is cut to this. It is the longest that OpenAI's `prompt_cache_retention` can ask for."""
 
 _KINDS: dict[str, Any] = {
     "load": bool,
@@ -33,6 +34,10 @@ _KINDS: dict[str, Any] = {
 }
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
 _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
+_HAS_SSD_TIER = (
+    "a request with disk = false is neither stored nor loaded, because Mooncake's SSD tier writes every object to a "
+    "disk; to give such requests hits, use kvledger's disk tier (disk_dir) instead"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +59,7 @@ class RequestOptions:
     shared_prefix_tokens: int = 0
     """So many leading tokens begin other prompts, too. A window or state is stored at their end."""
     receipt: bool = False
-    """Whether the answer says where the prompt's tokens came from."""
+    """Whether the answer says where the prompt's tokens came from, and what becomes of their KV."""
 
     @property
     def most_stored(self) -> int:
@@ -93,10 +98,14 @@ def what_is_wrong(given: object) -> str:
 
 
 class Options:
-    """The options of requests. Each request's are read once, so what is refused is counted once."""
+    """The options of requests. Each request's are read once, so what is refused is counted once.
 
-    def __init__(self, faults: Faults) -> None:
+    `has_ssd_tier` says whether the store itself writes its objects to a disk.
+    """
+
+    def __init__(self, faults: Faults, has_ssd_tier: Callable[[], bool] = lambda: False) -> None:
         self._faults = faults
+        self._has_ssd_tier = has_ssd_tier
         self._read: WeakKeyDictionary[Request, RequestOptions] = WeakKeyDictionary()
 
     def of(self, request: "Request") -> RequestOptions:
@@ -110,6 +119,10 @@ class Options:
                 options = replace(options, max_store_tokens=min(limit, options.max_store_tokens))
             elif limit is not None:  # vLLM's connectors ignore such a value, too
                 self._faults.record("request option ignored", f"{COMMON_LIMIT} = {limit!r:.80}; use a number from 0 on")
+            if not options.disk and self._has_ssd_tier():
+                # A load could write, too: a hit in an old store is copied into this store.
+                options = replace(options, load=False, store=False)
+                self._faults.record("store not memory-only", _HAS_SSD_TIER)
             self._read[request] = options
         return self._read[request]
 

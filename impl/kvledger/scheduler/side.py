@@ -158,7 +158,10 @@ class SchedulerSide:
         asked = None if lookups is None else RequestLookups(context, lookups, store.prefetch_blocks)
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
-        self._upkeep = Upkeep(context, store, lookups, self._most_saved, saves_prompts=may_save and not decoded_only)
+        saves_prompts = may_save and not decoded_only
+        self._upkeep = Upkeep(
+            context, store, lookups, self._most_saved, self.cache_problems, saves_prompts=saves_prompts
+        )
         client = None if lookups is None else lookups.client
         self._sweeps = Sweeps(context.faults)
         disks = [watched.tier for watched in store.tiers if watched.tier.is_disk]
@@ -574,8 +577,8 @@ class SchedulerSide:
             self._saves.emit_handed(admission, states, self._clock())
 
     def receipt(self, request: "Request") -> dict[str, Any] | None:
-        """The receipt that vLLM returns in the response's `kv_transfer_params`, if any. Call this before `finished`."""
-        return self._upkeep.receipt(self._requests.get(request))
+        """The receipt that vLLM returns in the response's `kv_transfer_params`, if any. Call this after `finished`."""
+        return self._upkeep.take_receipt(request)
 
     def finished(self, request: "Request") -> None:
         """`Finish` and `Abort`. The request's jobs run on and keep their pins; only a queued load is cancelled."""

@@ -5,10 +5,14 @@ tasks go on.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary
 
+from kvledger.identity.names import final_tokens
 from kvledger.mooncake.master_metrics import Space
+from kvledger.observe.state import NOT_JOINED, UNAVAILABLE, Problem, of_tier
 from kvledger.protocol import Job, Settled, Use
 from kvledger.scheduler import receipts
 from kvledger.scheduler.accounts import Accounts
@@ -24,7 +28,8 @@ from kvledger.scheduler.request_log.key import LogKey
 from kvledger.scheduler.request_log.prefills import Prefills
 from kvledger.scheduler.request_log.requests import RequestLog
 from kvledger.scheduler.request_state import Admission, RequestState
-from kvledger.scheduler.retention.requests import Retention
+from kvledger.scheduler.retention.requests import Kept, Retention
+from kvledger.scheduler.sources import Sources
 from kvledger.scheduler.uses import Uses
 from kvledger.settings.paths import folder_path
 from kvledger.vllm_glue import writes
@@ -62,12 +67,17 @@ class Upkeep:
         store: Store,
         lookups: LookupService | None,
         most_saved: Callable[["Request"], int],
+        problems: Callable[[], set[Problem]],
         *,
         saves_prompts: bool,
     ) -> None:
         settings, plan = context.settings, context.plan
         self._context = context
         self._most_saved = most_saved
+        self._problems = problems
+        self._saves_prompts = saves_prompts
+        self._lookups = lookups
+        self._tiers = [watched.tier for watched in store.tiers]
         self._in_retention = context.faults.contained("retention")
         self._in_uses = context.faults.contained("noting a use")
         self._in_accounts = context.faults.contained("the account of a request")
@@ -75,6 +85,7 @@ class Upkeep:
         self._client = lookups.client if lookups is not None and context.storage.loads else None
         self._turns = Turns(plan, context.names, context.options, decoded=settings.save_decode_cache)
         self._accounts = Accounts(context)
+        self._receipts: WeakKeyDictionary[Request, dict[str, Any]] = WeakKeyDictionary()
         self.retention = Retention(context, self._turns, self._client, store.kept_bytes)
         self.superseder: Superseder | None = None
         if plan.slides and (saves_prompts or lookups is not None):
@@ -151,13 +162,8 @@ class Upkeep:
         if self._uses is not None:
             self._uses.settled(settled)
 
-    def receipt(self, state: RequestState | None) -> dict[str, Any] | None:
-        with self._in_accounts:
-            return self._accounts.receipt(state)
-        return None
-
     def finished(self, state: RequestState, last_saves: Sequence[Job]) -> None:
-        request = state.request
+        request, kept = state.request, Kept()
         if self._uses is not None:
             with self._in_uses:
                 turn = self._turns.of(state.turn, request.num_computed_tokens)
@@ -166,9 +172,43 @@ class Upkeep:
             with self._context.faults.contained("the record of requests"):
                 self._request_log.add(request, self._context.names.hashes(request), self._context.ledger.epoch, state)
         with self._in_retention:
-            self.retention.finished(state.kept_prefix)
+            kept = self.retention.finished(state.kept_prefix)
         with self._in_accounts:
             self._accounts.ended(state)
+            if receipt := self._accounts.receipt(state, partial(self._saving, state, kept)):
+                self._receipts[request] = receipt
+
+    def take_receipt(self, request: "Request") -> dict[str, Any] | None:
+        return self._receipts.pop(request, None)
+
+    def _saving(self, state: RequestState, kept: Kept, sources: Sources) -> receipts.Saving:
+        """A put that has failed or found no room does not count here, because it shows that the store lacked a block."""
+        labels, problems = self._context.labels, self._problems()
+        label = labels.of(state.request)
+        memory_answers = self._lookups is None or self._lookups.memory_answers
+        has_memory = memory_answers and problems.isdisjoint((NOT_JOINED, UNAVAILABLE))
+        has_tier = any(
+            tier.is_writable and not {of_tier(tier.name, one) for one in ("unavailable", "unwritable")} & problems
+            for tier in self._tiers
+        )
+        has_place = has_memory or (has_tier and not label.in_memory)
+        accepted = self._accepted(state, sources.tokens) if has_place and not labels.is_over(label) else 0
+        return receipts.Saving(accepted, kept if has_memory else Kept(), labels.seconds_left(label), label.in_memory)
+
+    def _accepted(self, state: RequestState, prompt_tokens: int) -> int:
+        context, request = self._context, state.request
+        is_trusted = context.ledger.may_store(request.request_id) and context.confirmed.may_save(request)
+        if not (self._saves_prompts and is_trusted):
+            return 0
+        plan = context.plan
+        if plan.slides and not plan.recurrent:  # vLLM keeps only the windows with which the same prompt would resume
+            prompt_tokens -= max(1, plan.ahead)
+        final = final_tokens(plan, request, request.num_computed_tokens)
+        turn = self._turns.of(state.turn, min(prompt_tokens, final, self._most_saved(request)))
+        if turn is None:
+            return 0
+        # A fork's state does not count, because a lookup may have found the fork among other clients' blocks.
+        return max(turn.ends, default=0) if plan.slides else plan.floor(turn.tokens)
 
     @property
     def has_uses(self) -> bool:

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from kvledger.keys import Form
+from kvledger.labels import label_of
 from kvledger.protocol import Job, Ledger, Settled, Use
 from kvledger.scheduler.conversations.superseder import Superseder
 from kvledger.scheduler.conversations.turns import Turn
@@ -23,6 +24,11 @@ class _Ended(NamedTuple):
     epoch: str
     turn: Turn
     load: Job | None
+
+
+def _concerns_tiers(name: bytes, load: Job | None) -> bool:
+    """No tier takes a block that stays in memory, but an old store may have given it."""
+    return not label_of(name).in_memory or bool(load and load.from_disk)
 
 
 class Uses:
@@ -56,7 +62,7 @@ class Uses:
             ended = self._waiting.popleft()
             if self._superseder is not None and ended.epoch == self._ledger.epoch:
                 self._supersede(self._superseder, ended)
-            if self._has_keepers and (names := ended.turn.used()):
+            if self._has_keepers and (names := ended.turn.used()) and _concerns_tiers(names[0], ended.load):
                 uses.append(self._use(ended, names))
         return tuple(uses)
 

@@ -4,6 +4,7 @@ import copy
 import functools
 import inspect
 import logging
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -67,6 +68,26 @@ def allow_expandable_segments(is_exempt: Callable[[Any], bool]) -> None:
         return verify(vllm_config, *args, **kwargs)
 
     VllmConfig._verify_kv_transfer_compat = verify_a_copy  # noqa: SLF001
+
+
+@functools.cache
+def add_middleware(middleware: type) -> bool:
+    """Put this middleware into the HTTP server that this process builds later (contract G54). False if it has no such server.
+
+    It becomes the innermost one, so it sees no request that the API key or an operator's own middleware has turned away.
+    """
+    launcher: Any = sys.modules.get("vllm.entrypoints.launchers.app")
+    if launcher is None:
+        return False
+    add_others = launcher.init_entrypoints_middleware
+
+    @functools.wraps(add_others)
+    def add_ours_first(options: Any, app: Any, *args: Any, **kwargs: Any) -> Any:
+        app.add_middleware(middleware)
+        return add_others(options, app, *args, **kwargs)
+
+    launcher.init_entrypoints_middleware = add_ours_first
+    return True
 
 
 def filter_config_files(parser_class: Any, keep: Callable[[list[str]], list[str]]) -> None:

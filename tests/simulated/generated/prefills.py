@@ -7,9 +7,10 @@ from typing import Any
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
+from kvledger.scheduler.request_options import seconds
 from tests.simulated.generated.account import Account
 from tests.simulated.generated.client import Client
-from tests.simulated.generated.story import TENSOR_ADAPTER, Finding, Setup
+from tests.simulated.generated.story import TENSOR_ADAPTER, Finding, Setup, Turn
 from tests.simulated.published.engine import Engine
 
 
@@ -96,10 +97,28 @@ def check_receipt(
         "from_other_connector": of_sibling,
         "computed": prefill.computed,
     }
+    observed |= _saving(receipt, turn, prefill, setup)
     reasons = _reasons(client, prefill, setup, account, has_store_failed=has_store_failed)
     if not any(receipt == observed | {"reason": reason} for reason in reasons):
         raise Finding("wrong receipt", f"turn {number} has {receipt} instead of {observed} and one of {reasons}")
     return [receipt["reason"], *(name for name in observed if name.startswith("from_") and observed[name])]
+
+
+def _saving(receipt: dict[str, Any], turn: Turn, prefill: Prefill, setup: Setup) -> dict[str, Any]:
+    """The receipt's promises, cut to the most that the story allows."""
+    options = turn.options
+    most = min(prefill.tokens, options.get("max_store_tokens", prefill.tokens)) if options.get("store", True) else 0
+    accepted = 0 if setup.roles[turn.engine] == "kv_consumer" else min(receipt["accepted_tokens"], most)
+    keep_s = seconds(options.get("keep")) or 0
+    kept = min(receipt["kept_tokens"], most, max(accepted, prefill.start or 0)) if keep_s else 0
+    max_age_s = setup.settings.get("max_age_s")
+    return {
+        "accepted_tokens": accepted,
+        "in_memory": options.get("disk") is False,
+        "kept_tokens": kept,
+        "kept_s": min(receipt["kept_s"], keep_s) if kept else 0,
+        "expires_in_s": max_age_s and min(receipt["expires_in_s"], max_age_s),
+    }
 
 
 def _reasons(client: Client, prefill: Prefill, setup: Setup, account: Account, *, has_store_failed: bool) -> list[str]:

@@ -53,9 +53,19 @@ def test_what_cannot_be_understood_is_neither_stored_nor_loaded_and_said_once(gi
 
 @pytest.mark.parametrize(
     ("keep", "keep_s"),
-    [(0, 0), (1, 1), (2.5, 2.5), ("90", 90), ("90s", 90), ("10m", 600), ("0.5h", 1800), ("2h", 3600), (1e300, 3600)],
+    [
+        (0, 0),
+        (1, 1),
+        (2.5, 2.5),
+        ("90", 90),
+        ("90s", 90),
+        ("10m", 600),
+        ("0.5h", 1800),
+        ("24h", 86_400),
+        (1e300, 86_400),
+    ],
 )
-def test_keep_accepts_a_duration_and_cuts_it_to_an_hour(keep, keep_s):
+def test_keep_accepts_a_duration_and_cuts_it_to_a_day(keep, keep_s):
     assert Options(Faults("test")).of(request({"kvledger": {"keep": keep}})) == RequestOptions(keep_s=keep_s)
 
 

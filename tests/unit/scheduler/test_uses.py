@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvledger.keys import Form
+from kvledger.labels import Label
 from kvledger.protocol import Kind, Result, Settled, Use
 from kvledger.scheduler.uses import Uses
 from tests.support.ledgers import make_job, make_ledger
@@ -34,6 +35,15 @@ def test_a_use_keeps_its_epoch_and_has_the_tiers_of_a_load_in_that_epoch():
         Use("second", NAMES, from_disk=(b"a", b"c"), forms=((b"b", 1, 0),), tiers=("far", "near")),
         Use("third", (b"a",)),
     )
+
+
+def test_blocks_that_stay_in_memory_concern_the_keepers_only_if_an_old_store_has_given_them():
+    _, uses = make_uses()
+    name = b"a" + Label(in_memory=True).suffix
+    load = make_job(1, Kind.LOAD, block_ids=(1,), hashes=(name,), epoch="second", from_disk=(0,), tiers=("old",))
+    uses.finished(turn(name), None, ())
+    uses.finished(turn(name), load, ())
+    assert uses.take() == (Use("second", (name,), from_disk=(name,), tiers=("old",)),)
 
 
 @pytest.mark.parametrize("result", Result)

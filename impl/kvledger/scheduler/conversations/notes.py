@@ -11,6 +11,7 @@ from itertools import repeat
 
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace, Note
+from kvledger.labels import label_in
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code
 from kvledger.scheduler.conversations.turns import Turn
@@ -30,9 +31,10 @@ class Notes:
 
     def exist(self, keys: list[str]) -> list[bool]:
         answers = self._memory.exists(keys) if self._memory is not None and keys else [0] * len(keys)
-        if not self._tiers and min(answers, default=0) < 0:
+        tiers = self._tiers_for(keys[0]) if keys else ()
+        if not tiers and min(answers, default=0) < 0:
             raise StoreError("exists", min(answers), "old states keep their place in the store; check its master")
-        below = [tier.touch_each(keys, repeat(time.time_ns())) for tier in self._tiers]
+        below = [tier.touch_each(keys, repeat(time.time_ns())) for tier in tiers]
         return [answer == 1 or any(others) for answer, *others in zip(answers, *below, strict=True)]
 
     def write(self, key: str) -> bool:
@@ -40,6 +42,10 @@ class Notes:
         (was_there,) = self.exist([key])
         if self._memory is not None:
             was_there |= self._memory.put_empty(key) == Code.OBJECT_ALREADY_EXISTS
-        for tier in self._tiers:
+        for tier in self._tiers_for(key):
             tier.write_new([Stored(key, memoryview(b""), 0)])
         return was_there
+
+    def _tiers_for(self, key: str) -> Sequence[Tier]:
+        """A note holds no KV, but a conversation that stays in memory leaves no file at all."""
+        return () if label_in(key).in_memory else self._tiers

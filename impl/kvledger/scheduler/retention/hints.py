@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 
 RETAIN, RELEASE, INVALIDATE = "cpu.retain", "cpu.release", "cpu.invalidate"
-DEFAULT_S = 300.0
+DEFAULT_S, LONGEST_S = 300.0, 3600.0
 MAX_ID_LENGTH = 256
 MAX_ACTIONS = 16
 """Each action costs time in the scheduler's thread."""
@@ -52,7 +52,7 @@ def read_hints(envelope: "KvHintsEnvelope | None", session_id: str | None, fault
             hints.release.add(lease_id)
             hints.retain.pop(lease_id, None)
         else:
-            asked = seconds(action.payload.get("ttl_s")) or DEFAULT_S
+            asked = min(seconds(action.payload.get("ttl_s")) or DEFAULT_S, LONGEST_S)
             hints.retain[lease_id] = max(asked, hints.retain.get(lease_id, 0.0))
     return hints
 

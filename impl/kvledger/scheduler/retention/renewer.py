@@ -11,6 +11,7 @@ from functools import partial
 
 from kvledger.errors import StoreError
 from kvledger.keys import KeySpace
+from kvledger.labels import Label
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import is_no_space
 from kvledger.mooncake.selftest import MARK
@@ -25,7 +26,10 @@ from kvledger.scheduler.retention.leases import Leases
 
 
 class LeaseRenewer:
-    """No public method waits for the store. The thread starts with the first hold."""
+    """No public method waits for the store. The thread starts with the first hold.
+
+    For `seconds_left`, see `RequestLabels`.
+    """
 
     def __init__(
         self,
@@ -39,11 +43,13 @@ class LeaseRenewer:
         faults: Faults,
         meter: Meter,
         clock: Callable[[], float],
+        seconds_left: Callable[[Label], float] = lambda _: math.inf,
     ) -> None:
         self._client = client
         self._faults = faults
         self._meter = meter
         self._clock = clock
+        self._seconds_left = seconds_left
         self._holds = Holds(max_blocks, on_cut_short)
         self._leases_of = partial(Leases, self._exists, keys, shards)
         self._leases = self._leases_of("")
@@ -60,17 +66,22 @@ class LeaseRenewer:
         """How many blocks are kept."""
         return len(self._holds.blocks)
 
-    def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None, soft_pins: int) -> None:
+    def hold(self, holds: Sequence[Hold], *, instead_of: Hold | None) -> None:
         with self._lock:
+            self._holds.soft_pins.expire(self._clock())
             if instead_of is not None:
                 self._holds.drop(instead_of)
             for hold in holds:
-                self._holds.add(hold, soft_pins)
+                self._holds.add(hold)
                 self._search(hold.names)
 
-    def release(self, lease_ids: set[str]) -> None:
+    def pin(self, customer: str, names: Sequence[bytes], epoch: str, now: float) -> bool:
         with self._lock:
-            self._holds.drop_if(lambda hold: hold.lease_id in lease_ids)
+            return self._holds.pin(customer, names, epoch, now)
+
+    def release(self, customer: str, lease_ids: set[str]) -> None:
+        with self._lock:
+            self._holds.release(customer, lease_ids)
 
     def without_lease(self, names: Iterable[bytes]) -> list[bytes]:
         found = self._leases.found
@@ -137,12 +148,13 @@ class LeaseRenewer:
         if now - self._full_since >= STARVED_S:
             self._full_since = now
             with self._lock:
-                self._holds.shrink(len(self._holds.blocks) // 2)
+                self._holds.halve()
 
     def _still_kept(self) -> set[bytes]:
         with self._lock:
             now = self._clock()
-            self._holds.drop_if(lambda hold: hold.until <= now)
+            # Even a running request loses its hold with its period, because a lease would keep the sweep from its objects.
+            self._holds.drop_if(lambda hold: hold.until <= now or not self._seconds_left(hold.label))
             return set(self._holds.blocks)
 
     def _exists(self, keys: list[str]) -> list[int]:

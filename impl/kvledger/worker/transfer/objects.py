@@ -9,6 +9,7 @@ import torch
 
 from kvledger.cipher import ENCRYPTION_BYTES
 from kvledger.keys import COMPRESSED, ENCRYPTED, PACKED, RETIRED, Form, Heads, KeySpace, Piece, by_form
+from kvledger.labels import label_of
 from kvledger.protocol import Job, Kind, Use
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
@@ -32,6 +33,11 @@ class UsedBlocks(NamedTuple):
 
 Named = Job | UsedBlocks
 Sources = Iterator[tuple[str, Piece, int]]
+
+
+def stays_in_memory(blocks: Named) -> bool:
+    """Whether no tier takes these blocks. They are all of one request, so the first one tells."""
+    return bool(blocks.hashes) and label_of(blocks.hashes[0]).in_memory
 
 
 @dataclass(slots=True)

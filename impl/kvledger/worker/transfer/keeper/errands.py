@@ -23,7 +23,7 @@ from kvledger.worker.transfer.keeper.copies import ask_memory, copy_down, copy_u
 from kvledger.worker.transfer.keeper.marks import Marks
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.keeper.writes import POLL_S, SLOW_S, SlotWrites
-from kvledger.worker.transfer.objects import Named, ObjectGroup
+from kvledger.worker.transfer.objects import Named, ObjectGroup, stays_in_memory
 from kvledger.worker.transfer.send_queue import SlotBatch
 from kvledger.worker.transfer.store.calls import StoreCallError
 
@@ -140,7 +140,7 @@ class Keeper:
         own = self._objects.key_space.form
         blocks = self._objects.used_blocks(use)
         groups = self._objects.grouped(blocks, self._objects.share_to_save(blocks))
-        if self._tier.tier.is_writable and self._write_missing(blocks, groups):
+        if self._tier.tier.is_writable and not stays_in_memory(blocks) and self._write_missing(blocks, groups):
             self._marks.mark(blocks, groups)
         loaded = {name for name, tier in self._context.below_memory(use).items() if tier is self._tier}
         self.prefetcher.await_copies(use.from_disk, SLOW_S)

@@ -22,7 +22,7 @@ from kvledger.worker.memory.staging import Slot, StagingArea
 from kvledger.worker.transfer.codec import fill_rows
 from kvledger.worker.transfer.context import GivenUpError, NoSlotError, RankContext
 from kvledger.worker.transfer.keeper.errands import Keeper
-from kvledger.worker.transfer.objects import ObjectGroup
+from kvledger.worker.transfer.objects import ObjectGroup, stays_in_memory
 from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
 from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
 from kvledger.worker.transfer.store.calls import StoreCallError
@@ -93,7 +93,7 @@ class StagedSave:
             if job.generation in self._nan_generations:
                 faults.dropped("computed on NaN", 1)
                 progress.worsen(Result.DROPPED)
-            elif self.context.store_health.rests(NAME) and not self._writable_keepers():
+            elif self.context.store_health.rests(NAME) and not self._writable_keepers(job):
                 self._fail_as_unavailable(progress)
             else:
                 fence.wait(self.context.fence_timeout_s)
@@ -120,9 +120,9 @@ class StagedSave:
         self.context.ledger.copied(job.job_id)
         self._end_batch(progress)
 
-    def _writable_keepers(self) -> list[Keeper]:
-        """The keepers whose tiers take objects now."""
-        return [keeper for keeper in self.keepers if keeper.takes_objects()]
+    def _writable_keepers(self, job: Job) -> list[Keeper]:
+        """The keepers whose tiers take this job's objects now."""
+        return [keeper for keeper in self.keepers if keeper.takes_objects() and not stays_in_memory(job)]
 
     def _fail_as_unavailable(self, progress: SaveProgress) -> None:
         self.context.faults.record(f"{NAME} not tried", "the store is unavailable")
@@ -151,7 +151,7 @@ class StagedSave:
         job = progress.job
         self.context.check_active(job)
         # The job holds KV blocks while it waits, so it waits long only for a tier that works.
-        tier_frees_slots = self._writable_keepers() and not self.staging.quarantined()
+        tier_frees_slots = self._writable_keepers(job) and not self.staging.quarantined()
         is_failing = self.context.store_health.has_failed(NAME) and not tier_frees_slots
         waits_briefly = is_failing or job.is_write_back
         timeout_s = min(self.context.slot_timeout_s, FAILING_STORE_WAIT_S if waits_briefly else math.inf)
@@ -259,7 +259,7 @@ class StagedSave:
 
         The blocks then count as saved, so that the engine does not save them again in each turn.
         """
-        if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._writable_keepers()[:1]):
+        if not any(keeper.writes.borrow(batch, waits=True) for keeper in self._writable_keepers(batch.job)[:1]):
             return False
         batch.over = True
         batch.prove(set(batch.rows))
@@ -278,7 +278,7 @@ class StagedSave:
         new = dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored)
         keys = [progress.keys[position] for progress in new for position in progress.share]
         answers = self.context.store.has(keys) if keys else []
-        if self._writable_keepers() and any(map(says_store_down, set(answers))):
+        if any(map(says_store_down, set(answers))) and any(self._writable_keepers(one.job) for one in new):
             raise StoreCallError
         left = iter(answers)
         for progress in new:  # all at once, because a spare thread may be sending another batch of this job
@@ -382,7 +382,7 @@ class StagedSave:
 
     def _lend(self, batch: SlotBatch) -> bool:
         """Whether the first tier has taken the slot over. A tier without the slot copies from the store's memory later."""
-        writable = self._writable_keepers()
+        writable = self._writable_keepers(batch.job)
         is_lent = bool(writable) and writable[0].writes.borrow(batch)
         for keeper in writable[1:] if is_lent else writable:
             keeper.write_later(batch)
