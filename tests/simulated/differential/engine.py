@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from unittest import mock
 
 import torch
-from vllm.v1.request import RequestStatus
+from vllm import SamplingParams
+from vllm.v1.request import Request, RequestStatus
 
 from bench.connectors import new_cluster, on_store
 from bench.gpu import Timetable
@@ -97,6 +98,7 @@ class Engine(SimulatedEngine):
     def __init__(self, side, setup, store):
         self._store = store
         self._forgets = False
+        self._customers = 0
         self._times = setup.times
         self._keys_per_block = setup.keys_per_block
         self.writes_back = setup.writes_back and side == KVLEDGER
@@ -135,8 +137,15 @@ class Engine(SimulatedEngine):
             self._store.remove_all(True)
         return results
 
+    def request(self, prompt, max_tokens=1):
+        """A prompt's first token tells its document, and so its customer."""
+        params = SamplingParams(temperature=0, max_tokens=max_tokens, ignore_eos=True)
+        salt = f"customer {prompt[0] % self._customers}" if self._customers else None
+        return Request(next(self._ids), list(prompt), params, None, cache_salt=salt, block_hasher=self._hasher)
+
     def play(self, workload, *, speed=1.0):
         """Each workload has new texts, and begins with an empty cache."""
+        self._customers = workload.customers
         documents = {}
         prompts = []
         for ask in workload.asks:

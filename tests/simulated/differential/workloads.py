@@ -83,6 +83,8 @@ class Workload:
     store: str = COLD
     call: str | None = None
     """`RESET` comes when the last request has ended, and `RESET_RUNNING` when all requests have their first token."""
+    customers: int = 0
+    """The documents are divided among so many salts. With 0, no request has a salt."""
 
     def stored(self):
         """The tokens of each document that the store has at the start."""
@@ -120,7 +122,7 @@ def draw_workload(seed, setup):
         asks += [_impatient(draw, draw.choice(asks).at_s, number) for number in range(draw.randint(1, 6))]
     store = draw.choice([FORGETFUL, COLD, FORGETFUL if kind is _conversations else WARM, WARM])
     call = draw.choice([None, RESET, RESET, RESET_RUNNING])
-    return Workload(tuple(sorted(asks, key=lambda ask: ask.at_s)), store, call)
+    return Workload(tuple(sorted(asks, key=lambda ask: ask.at_s)), store, call, _customers(draw))
 
 
 def draw_long_batch(seed):
@@ -131,7 +133,7 @@ def draw_long_batch(seed):
     else:
         tokens = _length(draw, LONGEST - 1024)
         asks = [Ask(0.0, 0, tokens, draw.randint(200, 600), 1) for _ in range(draw.randint(16, 48))]
-    return Workload(tuple(asks), draw.choice([FORGETFUL, COLD]))
+    return Workload(tuple(asks), draw.choice([FORGETFUL, COLD]), customers=_customers(draw))
 
 
 def draw_long_queue(seed):
@@ -157,7 +159,12 @@ def draw_long_queue(seed):
     if setup.policy == "priority":
         times_s = sorted(draw.uniform(0.0, 10.0) for _ in range(8))
         asks += [Ask(at_s, count + number, _length(draw, 2048), 8, 1) for number, at_s in enumerate(times_s)]
-    return setup, [Workload(tuple(asks), draw.choice([FORGETFUL, COLD, WARM, WARM]))]
+    return setup, [Workload(tuple(asks), draw.choice([FORGETFUL, COLD, WARM, WARM]), customers=_customers(draw))]
+
+
+def _customers(draw):
+    """This is each workload's last draw, so that an earlier release draws the same requests from a seed."""
+    return draw.choice([0, 0, 2, 1000])
 
 
 def _length(draw, usual):
