@@ -375,6 +375,17 @@ groups:
           summary: "{{ $labels.model_name }}: its engines form {{ $value }} groups that share no hits with each other"
           runbook: docs/guides/monitoring.md#kvledgerenginesdonotshare
 
+      - alert: KvledgerAgeLimitAtRisk
+        expr: >-
+          sum by (job, instance, engine, fault) (
+          increase(vllm:kvledger_faults_total{fault=~"sweep failed|clock wrong"}[1h]) > 0
+          or (vllm:kvledger_faults_total{fault=~"sweep failed|clock wrong"}
+          unless vllm:kvledger_faults_total{fault=~"sweep failed|clock wrong"} offset 1h))
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: KV may stay for longer than max_age_s ({{ $labels.fault }})"
+          runbook: docs/guides/monitoring.md#kvledgeragelimitatrisk
+
       - alert: KvledgerSecretsDiffer
         # Not by job, because the prefill and the decode engines of one store are often two jobs. A rolling restart is in
         # progress, however large the fleet, while one secret has fewer engines than half an hour ago and another has more.

@@ -17,6 +17,8 @@ import yaml
 from prometheus_client import REGISTRY
 from vllm.v1.metrics.loggers import PrometheusStatLogger
 
+from kvledger.expiry.clock import WRONG_CLOCK
+from kvledger.expiry.sweep import FAILED
 from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.observe.metrics import METRICS, PREFIX, STORE_READ_AT, Type
 from kvledger.observe.state import State
@@ -162,6 +164,17 @@ def test_a_change_of_the_secret_raises_an_alert_only_if_its_restarts_take_over_a
         situation("slow", began_70_minutes_ago, {"KvledgerEnginesDoNotShare": 1}),
         situation("half retired", half_retired, {}),
     ]
+    file = tmp_path / "tests.yml"
+    file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
+    assert "SUCCESS" in promtool("test", "rules", file)
+
+
+def test_a_failed_sweep_or_a_wrong_clock_raises_an_alert_for_an_hour(tmp_path):
+    tests = []
+    for fault in (FAILED, WRONG_CLOCK):
+        series = f'faults_total{{rank="scheduler",fault="{fault}"}}'
+        tests.append(situation(fault, {series: "_x170 1x10"}, {"KvledgerAgeLimitAtRisk": 1}))
+        tests.append(situation(f"{fault} long ago", {series: "_x100 1x80"}, {}))
     file = tmp_path / "tests.yml"
     file.write_text(yaml.safe_dump({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
     assert "SUCCESS" in promtool("test", "rules", file)
