@@ -23,10 +23,10 @@ from kvledger.tiers.disk.usage import cost
 
 SURPLUS_SHARE = 1 / 4
 """The reserve is chosen so that this share of the tier is surplus. With less, customers of similar size would lose hits."""
-SMALL_SHARE = 1 / 8
-"""The least reserve. A sample measures a smaller one too roughly, and its errors would cut holes into prompts."""
-STEEPNESS, MOST_FACTOR = 6, 64
-"""The factor is 1 until the largest customer has `SMALL_SHARE`, and reaches its end at twice that share."""
+LEAST_RESERVE = 1 / 8
+"""A share of the tier. A sample measures a smaller reserve too roughly, and its errors would cut holes into prompts."""
+LARGE_SHARE, STEEPNESS, MOST_FACTOR = 1 / 6, 10, 64
+"""The factor is 1 until a customer has `LARGE_SHARE` of the tier, and reaches its end at about a quarter."""
 OUTDATED_SHARE = 1 / 8
 """The sizes of a sample hold until the tier has taken this share of its bytes."""
 LONGEST_SPARED_NS = 7 * 86_400 * 10**9
@@ -55,13 +55,13 @@ class Shares(NamedTuple):
             owned.setdefault(customer, []).append(file)
             sizes[customer] += cost(file.size)
         total = sizes.total()
-        large = sorted((size for size in sizes.values() if size > SMALL_SHARE * total), reverse=True)
-        if not large:
+        largest = sorted(sizes.values(), reverse=True)
+        if not largest or largest[0] <= LARGE_SHARE * total:
             return cls(1, {}, 0)
-        levels = ((size - SURPLUS_SHARE * total) / count for count, size in enumerate(accumulate(large), 1))
-        reserve = max(SMALL_SHARE * total, *levels)
+        levels = ((size - SURPLUS_SHARE * total) / count for count, size in enumerate(accumulate(largest), 1))
+        reserve = max(LEAST_RESERVE * total, *levels)
         until_ns = {one: _until_ns(owned[one], size - reserve) for one, size in sizes.items() if size > reserve}
-        factor = min(MOST_FACTOR, (large[0] / total / SMALL_SHARE) ** STEEPNESS)
+        factor = min(MOST_FACTOR, (largest[0] / total / LARGE_SHARE) ** STEEPNESS)
         return cls(factor, until_ns, now_ns - LONGEST_SPARED_NS)
 
     def is_surplus(self, file: Candidate) -> bool:

@@ -122,7 +122,7 @@ def test_similar_customers_lose_their_oldest_prompts_first(tmp_path, customers):
 
 def test_a_long_conversation_in_use_outlives_short_ones_that_have_ended(tmp_path):
     site = Site(tmp_path, SAMPLED, 2)
-    (long,) = site.write("long", blocks=SAMPLED * PROMPT // 10)
+    (long,) = site.write("long", blocks=SAMPLED * PROMPT // 8)
     ended = []
     for number in range(2 * SAMPLED):
         ended += [site.write(f"{number} {part}", blocks=2)[0] for part in range(PROMPT // 2)]
@@ -180,7 +180,7 @@ def test_a_small_customers_superseded_state_goes_before_its_other_files(tmp_path
 def test_a_large_customer_whose_files_are_all_in_use_does_not_hurry_the_superseded_states_of_others(tmp_path):
     """The tier holds 32 prompts, so the state's turn comes after about three."""
     site = Site(tmp_path, WHOLE)
-    (hot,) = site.write("hot", blocks=WHOLE * PROMPT // 7)
+    (hot,) = site.write("hot", blocks=WHOLE * PROMPT * 2 // 11)
     for salt in range(2 * WHOLE):
         site.use(hot)
         site.write(str(salt))
