@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from kvledger.labels import NO_LABEL, Label
-from kvledger.scheduler.retention.kept_blocks import KeptBlocks
+from kvledger.scheduler.retention.kept_blocks import STRETCH, KeptBlocks
 from kvledger.scheduler.retention.shares import Shares
 from kvledger.scheduler.retention.soft_pins import SoftPins
 
@@ -19,7 +19,7 @@ MAX_NAMES = 1 << 20
 MAX_PINNED_LIMITS = 2
 """With their surplus, the soft pins of all customers may have so many times `max_blocks`."""
 CUT_SHARE = 8
-"""Equal customers give way in turns, each by up to this part of its blocks. Single blocks would take too many turns."""
+"""Equal customers give way in turns, each by this part of its blocks. Single blocks would take too many turns."""
 
 
 @dataclass(slots=True, eq=False)
@@ -127,11 +127,11 @@ class Holds:
             if successor in complete:
                 self.drop(old)
 
-    def _reduce(self, hold: Hold, names: Sequence[bytes]) -> None:
+    def _reduce(self, hold: Hold, names: Sequence[bytes], *, is_beginning: bool = False) -> None:
         if not names:
             self.drop(hold)
             return
-        self._rename(hold, names)
+        self._rename(hold, names, same=len(names) * is_beginning)
         hold.last_hit = ()  # `MAX_NAMES` would no longer limit its memory
 
     def halve(self) -> None:
@@ -140,10 +140,11 @@ class Holds:
 
     def _shrink(self, shares: Shares, most: int) -> None:
         cut: set[Hold] = set()
+        average_excess = (shares.total - most) // max(1, len(shares))
         while shares.total > most:
             customer, second = shares.largest(), shares.second_amount()
             has, equal_share = shares[customer], most // len(shares)
-            blocks = min(shares.total - most, has - equal_share, max(has - second, has // CUT_SHARE, 1))
+            blocks = min(shares.total - most, has - equal_share, max(has - second, has // CUT_SHARE, average_excess, 1))
             if customer not in self._holds:
                 self.soft_pins.make_surplus(customer, blocks)
                 continue
@@ -151,7 +152,7 @@ class Holds:
             cut.add(oldest)
             can_spare_it = not second or has - len(oldest.names) >= max(second, equal_share)
             # A prefix with states is useless without its end.
-            self._reduce(oldest, () if can_spare_it or oldest.last_state else oldest.names[:-blocks])
+            self._reduce(oldest, () if can_spare_it or oldest.last_state else oldest.names[:-blocks], is_beginning=True)
             if shares[customer] == has:  # a later hold has the same blocks
                 self.drop(oldest)
         for _ in cut:
@@ -168,11 +169,11 @@ class Holds:
         self._numbers.add(hold.customer, -1)
         self._rename(hold, ())
 
-    def _rename(self, hold: Hold, names: Sequence[bytes]) -> None:
-        """Give the hold these blocks in place of its present ones."""
-        before = len(self.blocks)
-        self._kept.add(names)
-        self._kept.remove(hold.names)
+    def _rename(self, hold: Hold, names: Sequence[bytes], same: int = 0) -> None:
+        """Give the hold these blocks in place of its present ones. Both begin with `same` equal blocks."""
+        before, first = len(self.blocks), same - same % STRETCH
+        self._kept.add(names[first:])
+        self._kept.remove(hold.names[first:])
         self._names.add(hold.customer, len(names) - len(hold.names))
         for shares in (self._held, self._held_or_pinned):
             shares.add(hold.customer, len(self.blocks) - before)
