@@ -219,7 +219,9 @@ def promised(receipt):
 @pytest.mark.parametrize("options", [{}, {"max_store_tokens": 9}, {"store": False}, {"stroe": False}], ids=str)
 def test_another_engine_hits_the_accepted_tokens(engines, model, tokens, options):
     receipt = Front(engines(**model)).ask(LONGER[:tokens], asking(keep="10m", **options))
-    hit = engines(**model).serve("longer", [*LONGER[:tokens], 1, 2])
+    # Only some releases of vLLM keep the window at the very end of a prompt, so a receipt does not promise it.
+    more = [] if model == {"windows": (None, 4)} else [1, 2]
+    hit = engines(**model).serve("again", [*LONGER[:tokens], *more])
     assert promised(receipt) == (hit, hit, 600 if hit else 0)
 
 
@@ -251,6 +253,12 @@ def test_a_receipt_tells_what_the_engine_grants_of_a_keep(engines, settings, exp
 def test_an_engine_that_does_not_save_keeps_what_it_has_loaded(engines):
     engines().serve("writer", PROMPT)
     assert promised(Front(engines(role="kv_consumer")).ask(LONGER, asking(keep=60))) == (0, 20, 60)
+
+
+def test_nothing_is_accepted_of_a_request_whose_blocks_have_no_names(engines):
+    front = Front(engines())
+    front.engine.connector.scheduler_side._saves.names.are_withheld = True
+    assert (promised(front.ask(PROMPT, asking(keep=60))), front.engine.stored_keys()) == ((0, 0, 0), [])
 
 
 def test_the_save_limit_cuts_the_accepted_tokens(engines):
