@@ -255,9 +255,9 @@ def test_an_engine_that_does_not_save_keeps_what_it_has_loaded(engines):
     assert promised(Front(engines(role="kv_consumer")).ask(LONGER, asking(keep=60))) == (0, 20, 60)
 
 
-def test_nothing_is_accepted_of_a_request_whose_blocks_have_no_names(engines):
+def test_nothing_is_accepted_of_a_request_whose_blocks_have_no_names(engines, monkeypatch):
     front = Front(engines())
-    front.engine.connector.scheduler_side._saves.names.are_withheld = True
+    monkeypatch.setattr("kvledger.identity.names.is_unshared", lambda _: True)
     assert (promised(front.ask(PROMPT, asking(keep=60))), front.engine.stored_keys()) == ((0, 0, 0), [])
 
 
