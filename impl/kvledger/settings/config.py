@@ -604,15 +604,16 @@ class Settings:
     fair_disk: bool = setting(
         False,
         config_values.flag,
-        "Makes a full disk tier evict from the customers (`cache_salt`) that have the most KV in it, so that one "
-        "customer's flood cannot displace the others.",
+        "Makes a full disk tier [evict from the largest customers first](docs/guides/storage.md#a-fair-disk-tier), so "
+        "that a flood with one `cache_salt` spares the others. Set it on all engines that write to the tier.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )
     retention_fields: bool = setting(
         False,
         config_values.flag,
-        "Makes the server honor OpenAI's `prompt_cache_retention` and Anthropic's `cache_control`.",
+        "Makes vLLM's HTTP server honor [OpenAI's `prompt_cache_retention` and Anthropic's `cache_control`]"
+        "(docs/reference/requests.md#retention-fields). vLLM's Rust front end cannot do that, and is refused.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )
