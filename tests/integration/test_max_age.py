@@ -1,8 +1,10 @@
 """`max_age_s` on a real store with a disk tier: what hits, what is removed by whom, and what a wrong clock does."""
 
 import contextlib
+import json
 import time
 from functools import partial
+from unittest import mock
 
 import pytest
 
@@ -12,6 +14,7 @@ from kvledger.keys import KeySpace
 from kvledger.labels import Label, customer_of
 from kvledger.mooncake.codes import Code
 from kvledger.runtime.faults import Faults
+from kvledger.scheduler.request_log import requests
 from kvledger_conformance.engine.compat import STATE
 from tests.support.clock import WallClock
 from tests.support.commands import kvledger
@@ -110,6 +113,21 @@ def test_a_request_that_waits_beyond_its_period_hits_only_within_the_grace(start
     clock.set(FIRST_LABEL.deadline - 1)
     assert too_late.run_to_idle() == 0
     assert in_memory(store) == before, "it saves nothing under its old keys"
+
+
+@pytest.mark.parametrize("detail", ["period", "disk"])
+def test_explain_does_not_blame_the_stores_size_for_keys_with_another_label(start, clock, tmp_path, detail):
+    facts = {"record_dir": str(tmp_path / "logs"), "max_model_len": 1024, "num_blocks": 513}
+    prompt = [number % 90 for number in range(300)]
+    with mock.patch.object(requests, "WRITE_EVERY_S", 0.05):
+        engine = start(**facts)
+        serve(engine, SALT, prompt, disk=detail != "disk")
+        clock.set(FIRST_LABEL.deadline if detail == "period" else clock() + 60)
+        assert engine.scheduler.reset_prefix_cache()
+        serve(engine, SALT, prompt)
+        wait_until(lambda: sum(log.read_text().count("\n") for log in tmp_path.glob("logs/*.jsonl")) == 2)
+    causes = json.loads(kvledger("explain", tmp_path / "logs", "--json").stdout)["causes"]
+    assert {(one["cause"], one["detail"]) for one in causes} == {("new", ""), ("other_keys", detail)}
 
 
 def test_write_back_drops_the_saves_of_an_ended_period(start, clock, store):

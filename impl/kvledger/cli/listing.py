@@ -87,9 +87,8 @@ def keys(
             gaps += known.gaps(of_all=by_customer)
         else:
             sizes.find(names)
-        used_at = _last_uses(files)
         rows = [
-            _described(space, copies, sizes, used_at) | _sampled(space, sample, copies, memory, files)
+            _described(space, copies, sizes, files.used_at) | _sampled(space, sample, copies, memory, files)
             for space in spaces
         ]
         _add_models(rows, engine or [], settings, files, secrets)
@@ -148,16 +147,6 @@ def _add_models(
         own = stored.fingerprint_in(row["namespace"])
         running = {model for namespace, model in served if stored.fingerprint_in(namespace) == own}
         row["models"] = sorted(running or {model_names.read(folder, own, secrets) for folder in folders} - {""})
-
-
-def _last_uses(files: stored_files.Files) -> dict[str, float]:
-    """By key."""
-    used_at: dict[str, float] = {}
-    for tier in files.tiers:
-        with contextlib.suppress(OSError):  # the scan has just read this tier
-            for entry in tier.entries():
-                used_at[entry.key] = max(entry.used_at, used_at.get(entry.key, 0))
-    return used_at
 
 
 def _table(rows: list[dict[str, Any]], *, has_files: bool, has_sample: bool) -> Table:

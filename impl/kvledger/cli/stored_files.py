@@ -108,7 +108,8 @@ class Files:
         self.missing = missing
         """Disk tiers that engines have used, and that this process does not find."""
         self.sizes: dict[str, int] = {}
-        """The bytes of each object, after `scan`."""
+        self.used_at: dict[str, float] = {}
+        """The bytes and the last use of each object, after `scan`."""
         self._old: dict[str, tuple[Bucket, StoredObject]] = {}
 
     def scan(self) -> None:
@@ -119,7 +120,9 @@ class Files:
                     self.sizes[stored.key] = stored.size
         for tier in self.tiers:
             with _told(tier):
-                self.sizes.update((entry.key, entry.size) for entry in tier.entries())
+                for key, size, used_at in tier.entries():
+                    self.sizes[key] = size
+                    self.used_at[key] = max(used_at, self.used_at.get(key, 0))
 
     def keys(self, selects: Selects) -> set[str]:
         """The selected keys. That is much faster than `scan`."""

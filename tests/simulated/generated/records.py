@@ -82,15 +82,14 @@ def impossible_causes(
     options = {name for turn in turns for name in turn.options}
     forbids_saves = options & {"store", "max_store_tokens"} or "kv_consumer" in setup.roles
     may_evict = setup.full_store or setup.asks_for_write_back or any(turn.popular for turn in turns)
-    # The logs tell neither of a deadline, nor of `kvledger forget`, nor that `disk: false` has keys of its own.
-    may_evict |= any(
-        turn.expires or turn.forgets or turn.incident == "expiry" or turn.stays_in_memory for turn in turns
-    )
+    may_evict |= any(turn.forgets for turn in turns)  # as after `kvledger clear`, the cause is "evicted or lost"
     may_change = any(turn.pictures for turn in turns)  # only a picture changes within a text
     is_possible = {
         "other_keys weights": has_new_keys,
         "other_keys adapter": any(turn.adapter for turn in turns),
         "other_keys salt": any(turn.salt for turn in turns),
+        "other_keys period": any(turn.expires or turn.incident == "expiry" for turn in turns),
+        "other_keys disk": any(turn.stays_in_memory for turn in turns),
         "changed": may_change,
         "changed in_other_prompts": may_change,
         "evicted": may_evict or may_lose or has_new_keys or has_known_miss(setup, clients),

@@ -171,6 +171,10 @@ def _not_in_store(
         saved_end = begin
     why_not_saved = "answer" if earlier.saved >= holder.tokens else "forbidden"
     yield Part(Cause.NEVER_STORED, why_not_saved, end - saved_end, prefix.holder)
+    if (earlier.deadline, earlier.in_memory) != (prefill.deadline, prefill.in_memory):
+        detail = "disk" if earlier.deadline == prefill.deadline else "period"
+        yield Part(Cause.OTHER_KEYS, detail, saved_end - begin, prefix.holder)
+        return
     admitted_at_ms = request.at_ms + prefill.admitted_ms
     holder_ended_at_ms = holder.at_ms + earlier.ended_ms
     idle_ms = admitted_at_ms - holder_ended_at_ms

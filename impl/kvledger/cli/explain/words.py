@@ -110,6 +110,16 @@ _WORDS = {
         "repeats prompts that were computed with a different cache_salt",
         "This is expected for clients that must not share the cache. Give all other requests the same cache_salt.",
     ),
+    (Cause.OTHER_KEYS, "period"): Words(
+        "expired",
+        "repeats prompts that were saved in another period of max_age_s",
+        "More memory would not help. Raise max_age_s if you may, and give all engines the same value and the same time.",
+    ),
+    (Cause.OTHER_KEYS, "disk"): Words(
+        "different retention",
+        "repeats prompts that were saved with another value of the option disk",
+        "Have all turns of a conversation ask for in_memory or disk: false, or none of them.",
+    ),
 }
 _FAILED_LOADS = "Look for warnings about failed loads in the engines' logs, and run `kvledger doctor`."
 LOAD_REMEDIES = {

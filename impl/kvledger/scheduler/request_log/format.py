@@ -69,6 +69,9 @@ class Prefill(Struct, omit_defaults=True, gc=False):
     adapter: str = ""
     tenant: str = ""
     """These three are keyed ids. The tenant is the request's `cache_salt`."""
+    deadline: int = 0
+    in_memory: bool = False
+    """These two are of the request's label. They change its keys, but not its ids."""
     fork: Tokens | None = None
     """The first token that differs from the engine's recent prompts."""
     fine_tokens: Annotated[int, Meta(ge=1, le=MOST_TOKENS)] = FINE_TOKENS

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from kvledger.cache.groups import GroupPlan
 from kvledger.identity.adapters import Adapters
+from kvledger.labels import Label
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.request_log.forks import Forks
 from kvledger.scheduler.request_log.format import FINE_TOKENS, ID_BYTES, WINDOW, Prefill
@@ -39,6 +40,7 @@ class Noted(Struct, gc=False):
     fork: int | None
     adapter: str
     salt: str | None
+    label: Label
     fine_hashes: bytes
     windows: Windows
 
@@ -56,7 +58,7 @@ class Prefills:
         self._forks = Forks()
         self._forks_left = FORKS_PER_WRITE
 
-    def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes], key: bytes) -> Noted:
+    def note(self, request: "Request", sources: Sources, hashes: Sequence[bytes], key: bytes, label: Label) -> Noted:
         """For the scheduler's thread, at the request's end."""
         hit = sources.hit
         saved = min(self._most_saved(request), request.num_tokens)
@@ -72,7 +74,16 @@ class Prefills:
             self._forks_left -= 1
             fork = self._fork(request, max(hit, sources.stored), hashes)
         return Noted(
-            sources, request.arrival_time, time.time(), saved, fork, adapter, request.cache_salt, fine_hashes, windows
+            sources,
+            request.arrival_time,
+            time.time(),
+            saved,
+            fork,
+            adapter,
+            request.cache_salt,
+            label,
+            fine_hashes,
+            windows,
         )
 
     def _fork(self, request: "Request", known: int, hashes: Sequence[bytes]) -> int | None:
@@ -103,6 +114,8 @@ class Prefills:
                 weights=ids.weights,
                 adapter=ids.of_name(one.adapter) if one.adapter else "",
                 tenant=ids.of_name(one.salt) if one.salt else "",
+                deadline=one.label.deadline,
+                in_memory=one.label.in_memory,
                 fork=one.fork,
                 fine_tokens=self._fine_tokens,
                 fine_ids=fine_ids[begin:end],

@@ -58,6 +58,7 @@ class RequestLog:
     ) -> None:
         plan, keys = context.plan, context.keys
         self._prefills = prefills
+        self._labels = context.labels
         self._current_key = current_key
         self._key = current_key()
         self._ids_of = functools.lru_cache(maxsize=2)(Ids)
@@ -103,7 +104,8 @@ class RequestLog:
             self._examples.append((turn, epoch))
         noted = None
         if sources:
-            noted = self._prefills.note(request, sources, request.block_hashes if hashes is None else hashes, self._key)
+            noted_hashes = request.block_hashes if hashes is None else hashes
+            noted = self._prefills.note(request, sources, noted_hashes, self._key, self._labels.of(request))
         step = self._hashes_in_block
         blocks = (computed if self._turns.decoded else request.num_prompt_tokens) // self._block_tokens
         of_blocks = b"" if hashes is None else joined(hashes[step - 1 : blocks * step : step])
