@@ -51,6 +51,7 @@ BENCHMARKS = {
     "fair_disk": "a request trace (--trace) of several customers on a full disk tier: hit rate and CPU time against LRU",
     "record": "what record_dir adds to the CPU time of the scheduler",
     "explain": "the time and memory of kvledger explain for a million requests",
+    "forget": "the time of kvledger forget and of a sweep among a million objects",
     "encryption": "kvledger with and without encryption: hits, saves and a busy engine, also on a CPU without VAES",
     "weights": "the time to read a rank's weights, against vLLM's checksums; calculated for 20 GB and for a GPU",
     "identity": "the time to identify a checkpoint at a start, and what a loop of short generate calls pays",

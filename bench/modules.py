@@ -13,6 +13,7 @@ APART = {
     "fair_disk": "bench.fair_disk",
     "record": "bench.record",
     "explain": "bench.explain",
+    "forget": "bench.forget",
     "encryption": "bench.encryption",
     "compression": "bench.compression",
     "weights": "bench.weights",

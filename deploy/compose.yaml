@@ -36,6 +36,7 @@ services:
       - KVLEDGER_GLOBAL_SEGMENT_SIZE=${STORE_SIZE:-16GiB}
       - KVLEDGER_SSD_TIER_DIR${DISK_SIZE:+=/var/cache/kvledger}  # a name without "=" stays unset
       - KVLEDGER_DISK_SIZE${DISK_SIZE:+=}${DISK_SIZE:-}
+      - KVLEDGER_MAX_AGE_S
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - NVIDIA_VISIBLE_DEVICES=void
     volumes: ["socket:/run/kvledger", "disk:/var/cache/kvledger"]
@@ -64,6 +65,8 @@ services:
       - KVLEDGER_MODE=standalone-store
       - DEFAULT_KVLEDGER_START_WITHOUT_STORE=true  # the next line lets your shell override it
       - KVLEDGER_START_WITHOUT_STORE
+      - KVLEDGER_MAX_AGE_S
+      - KVLEDGER_RETENTION_FIELDS
       - KVLEDGER_EMBEDDED_DIR=/run/kvledger
       - DEFAULT_KVLEDGER_STORE_SECRET=/var/lib/kvledger/secret
       - KVLEDGER_SECRET_FILE${SECRET_FILE:+=/run/secrets/kvledger}  # a name without "=" stays unset; an empty path is refused

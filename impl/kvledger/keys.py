@@ -96,9 +96,15 @@ def signal_key(topic: str, label: labels.Label) -> str:
     return f"kvl{ENCRYPTED}@{topic}{label.field}@r0@g{SIGNAL_GROUP}@{bytes(32).hex()}"
 
 
-def forget_signal(label: labels.Label) -> str:
-    """The signal that this customer is being forgotten; without a customer, that somebody is."""
-    return signal_key("forget", label)
+ANY_CUSTOMER = "0" * labels.DIGEST_DIGITS
+
+
+def forget_signal(tenant: str, label: labels.Label) -> str:
+    """The signal that this customer is being forgotten, in the namespaces with this `tenant_tag`, or without one in all.
+
+    Without a customer, it says that somebody is. With `ANY_CUSTOMER`, it says that the command has the label's secret.
+    """
+    return signal_key(f"forget{tenant}", label)
 
 
 def group_in(key: str) -> int:

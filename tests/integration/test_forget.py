@@ -9,15 +9,19 @@ import pytest
 
 from harness.store_secret import store_secret
 from kvledger import labels
-from kvledger.cli import masters
+from kvledger.cli import forgetting, masters, stored
+from kvledger.mooncake.codes import Code
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
+from kvledger.runtime.times import FORGET_POLL_S
+from kvledger.scheduler.forgotten import DROPPED
 from kvledger.tiers.disk import layout
 from kvledger_conformance.engine.compat import STATE
 from tests.support.commands import kvledger
 from tests.support.customers import in_files, in_memory, serve, stored_tokens
 from tests.support.earlier import run_in_last_release
 from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.processes import wait_until
 from tests.support.releases import until
 from tests.support.secret_files import FIRST, SECOND, write_secrets
 from tests.support.tenants import store_with_tenants
@@ -31,6 +35,13 @@ ENGINES = {
     "hybrid, with two ranks": {"windows": (None, 8, STATE), "ranks": 2, "heads": 2},
     "with an age limit and a tenant": {"max_age_s": 366 * 86_400, "tenant_id": "team"},
 }
+
+
+@pytest.fixture(autouse=True)
+def short_signals(request, monkeypatch):
+    """Only an engine with write-back needs the command's wait."""
+    if "write_back" not in request.node.name:
+        monkeypatch.setattr(forgetting, "FORGET_SIGNAL_S", FORGET_POLL_S)
 
 
 @pytest.fixture
@@ -95,14 +106,51 @@ def test_the_command_fails_until_it_has_each_secret_that_keys_a_label(local, sta
     assert in_memory(local) | in_files(folder) == set()
 
 
-@pytest.mark.parametrize("secret", [{}, {"store_secret": "off"}], ids=str)
-def test_write_back_does_not_save_a_forgotten_customer_later(start, secret):
-    engine = start(write_policy="write_back", num_blocks=65, **secret)
-    serve(engine, LEAVES), serve(engine, STAYS)
-    assert forget(**secret).exit_code == 0
+def evict_all(engine):
     for number in range(15):
         serve(engine, None, [number, *PROMPT])
-    assert [stored_tokens(engine, salt) for salt in (LEAVES, STAYS)] == [0, WHOLE]
+
+
+def has_dropped_all(engine):
+    return DROPPED in engine.connector.scheduler_side.observer.faults.counts()
+
+
+@pytest.mark.parametrize("secret", [{}, {"store_secret": "off"}], ids=str)
+def test_write_back_does_not_save_a_forgotten_customer_later(start, secret):
+    engines = [start(write_policy="write_back", num_blocks=65, tenant_id=one, **secret) for one in ("ours", "theirs")]
+    for engine in engines:
+        serve(engine, LEAVES), serve(engine, STAYS)
+    assert forget(tenant_id="ours", **secret).exit_code == 0
+    for engine, of_leaving in zip(engines, (0, WHOLE), strict=True):
+        evict_all(engine)
+        assert [stored_tokens(engine, salt) for salt in (LEAVES, STAYS)] == [of_leaving, WHOLE]
+
+
+@pytest.mark.parametrize("cause", ["another secret", "no answer"])
+def test_write_back_drops_all_customers_if_it_cannot_tell_who_is_forgotten(start, tmp_path, cause):
+    own = {"secret_file": write_secrets(tmp_path / "secret", FIRST)} if cause == "another secret" else {}
+    engine = start(write_policy="write_back", num_blocks=65, **own)
+    serve(engine, LEAVES), serve(engine, None)
+    silent = mock.patch.object(engine.clients["lookup"], "probe", return_value=[int(Code.INTERNAL_ERROR)])
+    with silent if cause == "no answer" else contextlib.nullcontext():
+        assert forget().exit_code == 0
+        wait_until(lambda: has_dropped_all(engine))
+    evict_all(engine)
+    assert [stored_tokens(engine, salt) for salt in (LEAVES, None)] == [0, WHOLE]
+
+
+def test_a_key_that_the_masters_list_cuts_is_removed_too(start):
+    engine = start(cache_prefix="two\nlines")
+    serve(engine, LEAVES)
+    assert "5 objects removed" in forget().output
+    assert stored_tokens(engine, LEAVES) == 0
+
+
+def test_what_a_killed_writer_has_left_is_removed(start, folder):
+    serve(start(), LEAVES)
+    unfinished = folder.root / layout.TOP / layout.NEW / f"{'a' * 32}.part"
+    unfinished.write_bytes(b"KV")
+    assert (forget().exit_code, unfinished.exists()) == (0, False)
 
 
 def test_each_place_is_scanned_once(start):
@@ -134,7 +182,9 @@ def test_a_master_that_lists_no_keys_searches_itself_and_an_empty_answer_fails(t
             assert (wrong_secret.exit_code, "gave no list" in wrong_secret.output) == (1, True)
             wrong_tenant = forget(**store.values(None))
             assert (wrong_tenant.exit_code, "other tenants have objects" in wrong_tenant.output) == (1, True)
-            done = forget(**values)
+            with mock.patch.object(stored, "remove", wraps=stored.remove) as search:
+                done = forget(**values)
+            assert labels.customer_of(LEAVES) not in search.call_args.args[1], "the master learns no plain digest"
             assert (done.exit_code, "5 objects removed" in done.output, "not final" in done.output) == (0, True, True)
             assert [stored_tokens(engine, salt) for salt in (LEAVES, STAYS)] == [0, WHOLE]
 

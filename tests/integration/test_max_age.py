@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import os
+import threading
 import time
 from functools import partial
 from unittest import mock
@@ -11,18 +13,25 @@ import pytest
 from kvledger.expiry import periods
 from kvledger.expiry.sweep import InMemory, InTier, Sweeps
 from kvledger.keys import KeySpace
-from kvledger.labels import Label, customer_of
+from kvledger.labels import Label, customer_of, label_in
+from kvledger.local_store.attachment import show_local_store
+from kvledger.mooncake.client import HEALTHY
 from kvledger.mooncake.codes import Code
+from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.faults import Faults
 from kvledger.scheduler.request_log import requests
+from kvledger.settings.loading import load_settings
+from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
-from tests.support.clock import WallClock
+from tests.support.clock import FakeClock, WallClock
 from tests.support.commands import kvledger
 from tests.support.customers import arrive, in_files, in_memory, serve, stored_tokens
+from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
 from tests.support.secret_files import FIRST, write_secrets
 from tests.support.stores import client_of, store_service
+from tests.support.volumes import read_only_view
 
 AGE_S, SHORT_S = 86_400, 100
 WHOLE, SALT = len(PROMPT), "customer"
@@ -160,7 +169,7 @@ def test_a_sweep_removes_the_expired_and_reports_and_removes_what_a_fast_clock_h
 
     def sweep():
         for one in (InMemory(lambda: client), InTier(folder)):
-            Sweeps(faults).sweep(one, AGE_S, clock())
+            Sweeps(faults).sweep(one, AGE_S)
         return in_memory(local), in_files(folder)
 
     assert (sweep(), faults.counts()) == (({young, lasting},) * 2, {})
@@ -179,8 +188,52 @@ def test_a_sweep_that_fails_is_reported(start, clock):
     faults = Faults("test")
     engine.clients["lookup"].remove_matching = lambda _: int(Code.RPC_FAIL)
     clock.set(FIRST_LABEL.deadline)
-    Sweeps(faults).sweep(InMemory(lambda: engine.clients["lookup"]), AGE_S, clock())
+    Sweeps(faults).sweep(InMemory(lambda: engine.clients["lookup"]), AGE_S)
     assert faults.counts() == {"sweep failed": 1}
+
+
+def test_a_sweep_that_outlasts_its_interval_keeps_the_turn_and_then_gives_it_back(client, clock):
+    begun, may_end, turns = threading.Event(), threading.Event(), []
+    slow = mock.Mock(wraps=client)
+    slow.put_empty = lambda key: (client.put_empty(key), turns.append(key))[0]
+    slow.remove_matching = lambda _: begun.set() or may_end.wait(HANG_S) * 0
+    other = mock.Mock(wraps=client)
+    first = call_in_thread("sweep", lambda: InMemory(lambda: slow).sweep(1, 2))
+    assert begun.wait(HANG_S)
+    with mock.patch.object(time, "time", FakeClock(FIRST_LABEL.begin + 100)):
+        wait_until(lambda: any(label_in(key).begin == FIRST_LABEL.begin + 100 for key in turns))
+        InMemory(lambda: other).sweep(1, 2)
+        assert not other.remove_matching.called
+        may_end.set()
+        first.result(HANG_S)
+        InMemory(lambda: other).sweep(1, 2)
+        assert other.remove_matching.called
+
+
+def test_a_read_only_tier_fails_its_sweep_only_if_expired_files_stay_for_lack_of_a_writer(client, folder, tmp_path):
+    def fails():
+        faults = Faults("test")
+        Sweeps(faults).sweep(InTier(reader), AGE_S)
+        return faults.counts() == {"sweep failed": 1}
+
+    place(client, folder, time.time(), AGE_S)
+    with read_only_view(folder.root, tmp_path / "view") as view:
+        reader = DiskTier(view)
+        reader.open()
+        assert not fails()
+        place(client, folder, time.time() - SHORT_S)
+        assert fails()
+        folder.note_sweep(int(time.time()))
+        assert not fails()
+
+
+def test_a_sweep_does_not_start_a_local_store_that_was_stopped(local):
+    with live_engine(local, around=on_embedded(local.directory), max_age_s=AGE_S) as engine:
+        local.stop()
+        client = engine.connector.scheduler_side._lookups.client
+        wait_until(lambda: client.health() != HEALTHY)
+        InMemory(lambda: client).sweep(1, 2)
+        assert show_local_store(load_settings({}, os.environ)) is None
 
 
 def test_an_engine_says_that_the_files_of_mooncakes_ssd_tier_do_not_expire(start, caplog):
@@ -216,4 +269,9 @@ def test_one_command_removes_the_expired_where_nothing_sweeps(local, client, fol
     _, young = make(time.time() - SHORT_S), make(time.time(), AGE_S)
     done = kvledger("forget", "--expired", "--disk-dir", folder.root)
     assert (done.exit_code, "1 objects removed" in done.output, "1 files removed" in done.output) == (0, True, True)
+    assert in_memory(local) == in_files(folder) == {young}
+
+    make(time.time() + 365 * AGE_S, AGE_S)
+    done = kvledger("forget", "--expired", "--disk-dir", folder.root)
+    assert (done.exit_code, "a clock that is ahead" in done.output) == (1, True)
     assert in_memory(local) == in_files(folder) == {young}

@@ -21,6 +21,7 @@ from kvledger.mooncake.codes import is_final
 from kvledger.mooncake.master_metrics import read_space
 from kvledger.mooncake.ssd_folder import VARIABLE
 from kvledger.settings.loading import load_settings
+from tests.support.customers import in_memory, serve
 from tests.support.disks import without_self_tests
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
@@ -307,3 +308,20 @@ def test_a_master_without_disks_costs_one_line_that_names_its_flag(tmp_path):
     with cluster(tmp_path) as settings, store_service(log := tmp_path / "log", **settings):
         assert "--enable_offload=true" in log.read_text()
         assert read_space(settings["master_http"]).capacity == {"memory": 16 * MIB}
+
+
+def test_forget_finds_a_tenants_files_and_the_secret_of_a_local_store_that_has_stopped(start_local_store, tmp_path):
+    def metas():
+        return b"".join(file.read_bytes() for file in tmp_path.glob("disk/**/*.meta"))
+
+    store = start_local_store(tenant_id="team")
+    with live_engine(store, around=on_embedded(tmp_path / "store"), tenant_id="team") as engine:
+        serve(engine, "a")
+        keys = in_memory(store)
+        wait_until(lambda: all(key.encode() in metas() for key in keys), pause_s=0.1)
+    store.stop()
+    assert store.wait_ended(HANG_S)
+    variables = {"KVLEDGER_EMBEDDED_DIR": str(tmp_path / "store"), "KVLEDGER_TENANT_ID": "team"}
+    done = CliRunner().invoke(app, ["forget", "--cache-salt=a", f"--ssd-tier-dir={tmp_path / 'disk'}"], env=variables)
+    assert done.exit_code == 0, done.output
+    assert [key for key in keys if key.encode() in metas()] == []

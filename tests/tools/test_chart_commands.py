@@ -256,6 +256,14 @@ def test_no_setting_leaves_the_secret_unused(values):
         render(values | {"engines.secret": {"name": "kv-secret"}})
 
 
+def test_compose_gives_the_age_limit_to_the_engine_and_to_the_storage_node():
+    variables = {"KVLEDGER_MAX_AGE_S": "3600", "KVLEDGER_RETENTION_FIELDS": "true"}
+    config = output("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format=json", **variables)
+    services = json.loads(config)["services"]
+    engine, owner = (load_settings({}, with_values(services[name]["environment"])) for name in ("engine", "owner"))
+    assert (engine.max_age_s, owner.max_age_s, engine.retention_fields) == (3600, 3600, True)
+
+
 def test_compose_gives_a_secret_file_only_to_the_engine(tmp_path):
     file = str(tmp_path / "my secret")
     project = json.loads(

@@ -19,12 +19,15 @@ from kvledger.cli import leftovers, masters, stored, stored_files
 from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, settings_of, told
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
 from kvledger.errors import StoreError
-from kvledger.expiry import patterns
-from kvledger.keys import KEY_END, SIGNAL_GROUP, forget_signal, group_in, tenant_tag
+from kvledger.expiry import patterns, periods
+from kvledger.keys import ANY_CUSTOMER, FORMATS, KEY_END, SIGNAL_GROUP, forget_signal, group_in, tenant_tag
 from kvledger.labels import NO_LABEL, Label
+from kvledger.local_store.attachment import store_directory
+from kvledger.local_store.own_secret import OwnSecret
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.codes import Code, describe
+from kvledger.runtime.clock import real_time
 from kvledger.runtime.times import FORGET_POLL_S, FORGET_SIGNAL_S
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
@@ -33,11 +36,15 @@ from kvledger.settings.storage import Storage
 from kvledger.tiers.interface import Selects
 
 KEYS_PER_CALL = 4096
+USUAL_AGE_S = 86_400
+"""Decides by how much clocks may differ, if the command has no `max_age_s`."""
+_PAUSE_S = FORGET_POLL_S / 2
 _BEHIND_CUSTOMER = f"(?:{labels.TIMES})?(?:{labels.IN_MEMORY})?{KEY_END}"
 OUT_OF_REACH = (
     "not reached: the local prefix cache of running engines, from which a further request with this salt saves the KV "
-    "again; request logs (record_dir); and objects of kvledger 0.9.0 or earlier, which have no label. Restart the "
-    "engines, delete the logs, and `kvledger clear` the namespaces that 0.9.0 has used"
+    "again; saves that are still on their way; request logs (record_dir); and objects of kvledger 0.9.0 or earlier, "
+    "which have no label. Restart the engines and forget once more, delete the logs, and `kvledger clear` the "
+    "namespaces that 0.9.0 has used"
 )
 WITHOUT_DEADLINE = "not reached: objects that were stored without max_age_s; `kvledger clear` removes their namespaces"
 
@@ -62,8 +69,8 @@ def forget(
     It finds disk tiers as `kvledger clear` does, and prints a line that begins with "not final" for each place that it cannot
     check.
 
-    The exit code is 1 if some objects remain or may remain unseen, or if the store does not respond. It is 2 for an invalid
-    argument, or if there is neither a store nor a disk tier.
+    The exit code is 1 if some objects remain or may remain unseen, if a clock is wrong, or if the store does not respond. It is 2
+    for an invalid argument, or if there is neither a store nor a disk tier.
     """
     if expired == (cache_salt is not None):
         raise typer.BadParameter("give either --cache-salt SALT or --expired")
@@ -76,41 +83,79 @@ def forget(
         remove(cache_salt, settings_of(kv_transfer_config), directories, master_http, old_master_http)
 
 
-class _Selection:
-    """The keys to remove: those of a customer, or else the expired ones.
+class _Customer:
+    """Selects the keys of one customer. `tenant` is a `tenant_tag`, or empty for all tenants."""
 
-    `tenant` is the `tenant_tag` of these keys, or empty for all tenants.
-    """
-
-    def __init__(self, customer: str, secrets: Sequence[Secret], tenant: str) -> None:
-        self.customer = customer
-        self.tenant = tenant
-        self.keyed = [Label(customer).keyed(secret) for secret in secrets]
-        self.unknown = Counter[str]()
+    def __init__(self, cache_salt: str, secrets: Sequence[Secret]) -> None:
+        self._plain = Label(labels.customer_of(cache_salt))
+        self._secrets = secrets
+        self._unknown = Counter[str]()
         """For each secret that the command lacks, how many keys had a customer that is keyed with it."""
-        self._now = time.time()
 
-    def pattern(self, tenant: str) -> str:
-        if not self.customer:
-            return (tenant and f"{tenant}(?:{labels.CUSTOMER})?") + patterns.expired(self._now)
-        digests = "|".join([self.customer, *(label.customer for label in self.keyed)])
+    def _as_engines_store(self, label: Label) -> list[Label]:
+        """An engine with a secret tells the store no plain digest, and neither does the command."""
+        return [label.keyed(secret) for secret in self._secrets] or [label]
+
+    def pattern(self, tenant: str, *more: Label) -> str:
+        digests = "|".join(label.customer for label in (*self._as_engines_store(self._plain), *more))
         return f"{tenant}_c(?:{digests}){_BEHIND_CUSTOMER}"
 
     def selects(self, tenant: str) -> Selects:
-        """Selects what `pattern` matches, and notes the keys that it cannot judge."""
-        is_selected = re.compile(self.pattern(tenant)).search
-        if not self.customer:
-            return is_selected
-        not_known = "".join(f"(?!{label.secret})" for label in self.keyed)
+        """It also selects plain keys, and notes the keys that it cannot judge."""
+        is_selected = re.compile(self.pattern(tenant, self._plain)).search
+        not_known = "".join(f"(?!{secret.fingerprint[: labels.SECRET_DIGITS]})" for secret in self._secrets)
         keyed = f"[0-9a-f]{{{labels.DIGEST_DIGITS}}}{not_known}([0-9a-f]{{{labels.SECRET_DIGITS}}})"
         other_secret = re.compile(f"{tenant}_c{keyed}{_BEHIND_CUSTOMER}").search
 
         def selects(key: str) -> object:
             if found := other_secret(key):
-                self.unknown[found[1]] += 1
+                self._unknown[found[1]] += 1
             return is_selected(key)
 
         return selects
+
+    def signals(self, tenant: str) -> list[str]:
+        """The signal that somebody is being forgotten comes last."""
+        named = [*self._as_engines_store(self._plain), *self._as_engines_store(Label(ANY_CUSTOMER))]
+        return [forget_signal(tenant, label) for label in (*named, NO_LABEL)]
+
+    def gaps(self) -> Iterator[str]:
+        for fingerprint, count in sorted(self._unknown.items()):
+            yield (
+                f"{count} objects may be this customer's: their labels are keyed with the secret {fingerprint}…, which the "
+                "command lacks. Run it again with that secret in store_secret or secret_file, or `kvledger clear` their "
+                "namespaces"
+            )
+
+
+class _Expired:
+    """Selects what a sweep removes: the expired keys, and those from a clock that is ahead."""
+
+    def __init__(self, max_age_s: int | None) -> None:
+        self._now = time.time()
+        self._latest = self._now + periods.tolerance_s(max_age_s or USUAL_AGE_S)
+        self._early = 0
+
+    def pattern(self, tenant: str) -> str:
+        start = tenant and f"{tenant}(?:{labels.CUSTOMER})?"
+        return f"{start}(?:{patterns.expired(self._now)}|{patterns.begun_after(self._latest)})"
+
+    def selects(self, tenant: str) -> Selects:
+        is_selected = re.compile(self.pattern(tenant)).search
+
+        def selects(key: str) -> object:
+            if found := is_selected(key):
+                self._early += labels.label_in(key).begin > self._latest
+            return found
+
+        return selects
+
+    def gaps(self) -> Iterator[str]:
+        if self._early:
+            yield (
+                f"{self._early} of these were written by a clock that is ahead of this host's, so some KV may have "
+                "stayed too long, or gone too early. Synchronize the clocks"
+            )
 
 
 @dataclasses.dataclass
@@ -140,15 +185,17 @@ def remove(
         stores = [(Storage.at_master(given).old_store(), old_master_http)] if given.old_master else []
         if not masters.only_files(given, master_http, files):
             stores.append((masters.find(stack, given, master_http), master_http))
-        secrets = _secrets(given, stores[-1][0] if stores else None) if cache_salt else ()
-        # No pattern matches only the tenantless keys, so a tenant that reads those forgets for all tenants.
-        tenant = "" if given.read_tenantless else tenant_tag(given.tenant_id)
-        selection = _Selection(labels.customer_of(cache_salt), secrets, tenant)
+        store, tenant = stores[-1][0] if stores else None, _tenant(given)
+        selection = _Customer(cache_salt, _secrets(given, store, files)) if cache_salt else _Expired(given.max_age_s)
         clients = []
         for storage, address in stores:
             with masters.noting_failure(files, failures):
                 clients.append((stack.enter_context(masters.client(storage, transfers=False)), storage, address))
-        if clients and cache_salt and not _tell_engines(clients[-1][0], selection):
+        if (
+            clients
+            and isinstance(selection, _Customer)
+            and not _tell_engines(clients[-1][0], selection.signals(tenant))
+        ):
             outcome.doubts.append(
                 "the store took no note for the engines, so those with write_back may save the KV again"
             )
@@ -160,7 +207,7 @@ def remove(
         has_ssd_tier = files.has_running_tier() or any(leftovers.has_ssd_tier(storage) for storage, _ in stores)
         outcome.gaps += leftovers.staying(command, files.staying(selection.selects(tenant)), has_ssd_tier=has_ssd_tier)
         outcome.gaps += leftovers.missing(command, given, files)
-        outcome.gaps += _unknown_secrets(selection)
+        outcome.gaps += selection.gaps()
         outcome.doubts += leftovers.doubts(command, given, files)
     if stores and not failures:
         console.print(f"{outcome.objects} objects removed from the store's memory")
@@ -177,62 +224,74 @@ def remove(
         raise typer.Exit(1)
 
 
-def _secrets(given: Settings, store: Storage | None) -> tuple[Secret, ...]:
-    """All secrets that the settings name. Only a running local store can tell its own."""
-    has_own = store is not None and store.is_local and store.master is not None
-    of_memory = with_store_secrets(store).store_secrets if store and has_own else read_store_secrets(given)
-    return (*read_secrets(given), *of_memory)
+def _secrets(given: Settings, store: Storage | None, files: stored_files.Files) -> tuple[Secret, ...]:
+    """All secrets that the settings name. A local store that has stopped has left its own, perhaps beside its SSD tier."""
+    if store is not None and store.is_local:
+        return (*read_secrets(given), *with_store_secrets(store).store_secrets)
+    roots = [None, *(disk.root for disk in files.disk_tiers)] if given.uses_own_secret else []
+    left = {material for root in roots for material in OwnSecret(store_directory(given), root).in_files()}
+    return (*read_secrets(given), *read_store_secrets(given), *map(Secret, left))
 
 
-def _tell_engines(client: StoreClient, selection: _Selection) -> bool:
-    """Show the signals of `scheduler/forgotten.py` for a while. False if the store never took them.
+def _tell_engines(client: StoreClient, signals: list[str]) -> bool:
+    """Show the signals of `scheduler/forgotten.py` for a while. False if the store has not taken them all that time.
 
-    They are put again and again, because a full store evicts, and a second command removes the signal that they share.
+    They are put again and again, because a full store evicts, and a second command removes the signals that they share.
     """
-    signals = [*map(forget_signal, selection.keyed or [Label(selection.customer)]), forget_signal(NO_LABEL)]
-    were_shown = False
+    shown, deadline = 0, real_time() + 3 * FORGET_SIGNAL_S
     try:
-        for _ in range(round(2 * FORGET_SIGNAL_S / FORGET_POLL_S)):
-            were_shown |= {client.put_empty(key) for key in signals} <= {Code.OK, Code.OBJECT_ALREADY_EXISTS}
-            time.sleep(FORGET_POLL_S / 2)
+        while shown * _PAUSE_S < FORGET_SIGNAL_S and real_time() < deadline:
+            are_taken = all(client.put_empty(key) in (Code.OK, Code.OBJECT_ALREADY_EXISTS) for key in signals)
+            shown += are_taken
+            time.sleep(_PAUSE_S)
     finally:
-        client.remove(signals)
-    return were_shown
+        client.remove(signals[-1:])
+        client.remove(signals[:-1])
+    return shown * _PAUSE_S >= FORGET_SIGNAL_S
 
 
 def _remove_from_memory(
-    client: StoreClient, storage: Storage, master_http: str | None, selection: _Selection, outcome: _Outcome
+    client: StoreClient,
+    storage: Storage,
+    master_http: str | None,
+    selection: _Customer | _Expired,
+    outcome: _Outcome,
 ) -> None:
     """A list of the keys also shows other secrets, so the master's own search serves only where there is no list."""
-    listing = None
+    listing, tenant = None, _tenant(storage.settings)
     if master_http or storage.master_http:
         with contextlib.suppress(StoreError):
             listing = masters.listing(storage, master_http)
     if listing is not None and (others := masters.other_tenants(storage.settings, listing.tenants)):
         (outcome.doubts if "tenant_id" in storage.settings.sources else outcome.gaps).append(others)
-    if listing is None or listing.is_blind:
-        removed = stored.remove(client, selection.pattern(selection.tenant), force=True)
-        outcome.objects += removed
-        if selection.customer:
-            (outcome.doubts if removed else outcome.gaps).append(
-                f"the master at {storage.master} gave no list of this tenant's keys, so objects under another secret would "
-                "stay unseen. Check that the command has the engines' secret and tenant_id, or add --master-http HOST:PORT"
-            )
-        return
-    keys = list(filter(selection.selects(selection.tenant), listing.keys))
+    if listing is not None and not listing.is_blind:
+        keys = list(filter(selection.selects(tenant), listing.keys))
+        removed = _remove_listed(client, keys)
+        outcome.objects += sum(group_in(key) != SIGNAL_GROUP for key in removed)
+        # The list may be another master's, and it cuts a key whose cache_prefix has a line break.
+        if not keys or (removed and all(key.partition("@")[0] in FORMATS for key in keys)):
+            return
+    found = stored.remove(client, selection.pattern(tenant), force=True)
+    outcome.objects += found
+    if isinstance(selection, _Customer):
+        (outcome.doubts if found else outcome.gaps).append(
+            f"the master at {storage.master} gave no list of this tenant's keys that fits, so objects under another secret "
+            "would stay unseen. Check that the command has the engines' secret and tenant_id, and the right --master-http"
+        )
+
+
+def _remove_listed(client: StoreClient, keys: list[str]) -> list[str]:
+    """Returns the keys that the store still had. Raises StoreError."""
+    removed = []
     for first in range(0, len(keys), KEYS_PER_CALL):
         some = keys[first : first + KEYS_PER_CALL]
         codes = client.remove(some)
         if failure := next((code for code in codes if code not in (Code.OK, Code.OBJECT_NOT_FOUND)), 0):
             raise StoreError("remove", failure, f"{describe(failure)}; repeat the command")
-        outcome.objects += sum(
-            not code and group_in(key) != SIGNAL_GROUP for key, code in zip(some, codes, strict=True)
-        )
+        removed += [key for key, code in zip(some, codes, strict=True) if code == Code.OK]
+    return removed
 
 
-def _unknown_secrets(selection: _Selection) -> Iterator[str]:
-    for fingerprint, count in sorted(selection.unknown.items()):
-        yield (
-            f"{count} objects may be this customer's: their labels are keyed with the secret {fingerprint}…, which the command "
-            "lacks. Run it again with that secret in store_secret or secret_file, or `kvledger clear` their namespaces"
-        )
+def _tenant(given: Settings) -> str:
+    """No pattern matches only the tenantless keys, so a tenant that reads those forgets for all tenants that it sees."""
+    return "" if given.read_tenantless else tenant_tag(given.tenant_id)

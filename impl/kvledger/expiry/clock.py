@@ -35,7 +35,7 @@ class DeadlineClock:
                 self._reported_s, self._doubted_until = back_s, after + self._max_age_s
                 meaning = (
                     f"this host's clock was set back by {back_s:.0f} s. So KV expires that much earlier for the next "
-                    f"{self._max_age_s} s (max_age_s), which costs hits; keep the clock synchronized"
+                    f"{self._max_age_s} s (max_age_s), which costs hits; if the clock is right now, restart the engine"
                 )
                 self._faults.record(WRONG_CLOCK, meaning, level=logging.ERROR)
             if back_s > 0 and after < self._doubted_until:

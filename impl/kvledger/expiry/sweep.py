@@ -10,18 +10,23 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import wait
+from functools import partial
 from typing import Protocol
 
 from kvledger.expiry import patterns, periods
-from kvledger.expiry.clock import WRONG_CLOCK, DeadlineClock
+from kvledger.expiry.clock import WRONG_CLOCK
 from kvledger.keys import signal_key
 from kvledger.labels import LAST_TIME, Label, label_in
-from kvledger.mooncake.client import StoreClient
+from kvledger.mooncake.client import HEALTHY, StoreClient
 from kvledger.mooncake.codes import Code, describe
+from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.faults import Faults
 from kvledger.tiers.interface import Tier
 
 FAILED = "sweep failed"
+WRITERS_TURNS = 3
+"""A process that can only read a tier leaves it to the writers, unless they have missed so many sweeps."""
 
 
 class Place(Protocol):
@@ -29,8 +34,8 @@ class Place(Protocol):
 
     name: str
 
-    def sweep(self, every_s: int, tolerance_s: int, now: float) -> bool:
-        """Remove what has expired by `now`, unless it is another process's turn.
+    def sweep(self, every_s: int, tolerance_s: int) -> bool:
+        """Remove what has expired, unless it is another process's turn.
 
         Returns whether the place had something that is more than `tolerance_s` ahead of this host's clock.
         """
@@ -44,14 +49,34 @@ class InMemory(Place):
     def __init__(self, client: Callable[[], StoreClient]) -> None:
         self._client = client
 
-    def sweep(self, every_s: int, tolerance_s: int, now: float) -> bool:
+    def sweep(self, every_s: int, tolerance_s: int) -> bool:
         client = self._client()
-        begin = min(int(time.time()) // every_s * every_s, LAST_TIME - every_s)
-        turn = signal_key("sweep", Label(begin=begin, deadline=begin + every_s))  # the next sweep removes it
+        if client.health() != HEALTHY:  # a call would start a local store again that somebody has stopped
+            return False
+        turn = _turn(time.time(), every_s)
         if client.put_empty(turn) == Code.OBJECT_ALREADY_EXISTS:
             return False
-        _remove(client, patterns.expired(now))
-        return _remove(client, patterns.begun_after(time.time() + tolerance_s)) > 0
+        # Two searches at once stall all lookups of the master. So a long sweep also takes the turns that begin meanwhile.
+        search = call_in_thread("kvledger-sweep", partial(_search, client, tolerance_s))
+        beat_s, further = every_s / 4, set()
+        while not search.done():
+            further.add(following := _turn(time.time() + 2 * beat_s, every_s))
+            client.put_empty(following)
+            wait([search], beat_s)
+        if further := further - {turn}:
+            client.remove(list(further))
+        return search.result()
+
+
+def _turn(now: float, every_s: int) -> str:
+    """The signal that a process sweeps in this interval. It expires with the interval, so the next sweep removes it."""
+    begin = min(int(now) // every_s * every_s, LAST_TIME - every_s)
+    return signal_key("sweep", Label(begin=begin, deadline=begin + every_s))
+
+
+def _search(client: StoreClient, tolerance_s: int) -> bool:
+    _remove(client, patterns.expired(time.time()))
+    return _remove(client, patterns.begun_after(time.time() + tolerance_s)) > 0
 
 
 def _remove(client: StoreClient, pattern: str) -> int:
@@ -67,14 +92,9 @@ class InTier(Place):
         self.name = f"{tier.setting} = {tier.place}"
         self._tier = tier
 
-    def sweep(self, every_s: int, tolerance_s: int, now: float) -> bool:
-        if not self._tier.is_writable:
-            raise OSError("it is read-only")
-        last, begun = self._tier.last_sweep(), int(time.time())
-        if last // every_s == begun // every_s:
-            return False
-        self._tier.note_sweep(begun)
-        is_ahead = last > begun + tolerance_s
+    def sweep(self, every_s: int, tolerance_s: int) -> bool:
+        last, now = self._tier.last_sweep(), int(time.time())
+        is_ahead = last > now + tolerance_s
 
         def must_go(key: str) -> bool:
             nonlocal is_ahead
@@ -83,7 +103,12 @@ class InTier(Place):
             is_ahead |= is_early
             return is_early or 0 < label.deadline <= now
 
-        self._tier.clear(must_go)
+        if not self._tier.is_writable:
+            if last < now - WRITERS_TURNS * every_s and self._tier.keys(must_go):
+                raise OSError("it is read-only here, and no writer sweeps it")
+        elif last // every_s != now // every_s:
+            self._tier.note_sweep(now)
+            self._tier.clear(must_go)
         return is_ahead
 
 
@@ -105,17 +130,16 @@ class Sweeps:
                 threading.Thread(target=self._run, args=(place, max_age_s), name="kvledger-sweep", daemon=True).start()
 
     def _run(self, place: Place, max_age_s: int) -> None:
-        clock = DeadlineClock(max_age_s, self._faults)
         while not self._ended.is_set():
             with self._faults.contained("the sweep"):
-                self.sweep(place, max_age_s, clock())
+                self.sweep(place, max_age_s)
             self._ended.wait(periods.sweep_every_s(max_age_s))
 
-    def sweep(self, place: Place, max_age_s: int, now: float) -> None:
+    def sweep(self, place: Place, max_age_s: int) -> None:
         """Sweep one place once, and report its trouble."""
         tolerance_s = periods.tolerance_s(max_age_s)
         try:
-            is_ahead = place.sweep(periods.sweep_every_s(max_age_s), tolerance_s, now)
+            is_ahead = place.sweep(periods.sweep_every_s(max_age_s), tolerance_s)
         except OSError as error:
             if not self._ended.is_set():
                 remedy = "repair that, or run `kvledger forget --expired` where it works"

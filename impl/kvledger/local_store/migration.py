@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvledger.keys import DEFAULT_TENANT, FORMATS, tenant_tag
+from kvledger.keys import DEFAULT_TENANT, FORMATS, tag_in, tenant_tag
 from kvledger.mooncake import ssd_folder
 from kvledger.mooncake.selftest import MARK
 from kvledger.mooncake.ssd_files import Bucket, StoredObject, buckets_in
@@ -61,7 +61,7 @@ def old_objects(root: Path, tenant_id: str = DEFAULT_TENANT) -> Iterator[tuple[B
 def _belongs_to(tenant_id: str, stored: StoredObject) -> bool:
     """If the master ignores tenants, only the key names the tenant."""
     tag = tenant_tag(tenant_id)
-    return stored.tenant_id == tenant_id or (bool(tag) and f"{tag}@r" in stored.key)
+    return stored.tenant_id == tenant_id or (bool(tag) and tag_in(stored.key.rsplit("@", 3)[0]) == tag)
 
 
 def remove_old_objects(root: Path, selects: Selects, tenant_id: str = DEFAULT_TENANT) -> int:

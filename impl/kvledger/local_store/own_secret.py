@@ -48,6 +48,14 @@ class OwnSecret:
             self._settle(list(in_use) or [secrets.token_bytes(SECRET_BYTES)], needed=in_use[:1])
         return self._materials
 
+    def in_files(self) -> list[bytes]:
+        """The secrets that the files in `places` have now. This makes no file."""
+        found = []
+        for place in self.places:
+            with contextlib.suppress(OSError, BadSecretError):
+                found += _read(place / FILE_NAME)
+        return found
+
     def replace(self, materials: Sequence[bytes]) -> None:
         """Engines that start from now on get these secrets."""
         self._settle(list(materials), needed=None)

@@ -42,8 +42,8 @@ STARVED_S = 3 * LEASE_S
 
 FORGET_POLL_S = 0.5
 """The time between two looks of an engine with write-back for the signals of `kvledger forget`."""
-FORGET_SIGNAL_S = 4 * FORGET_POLL_S
-"""How long that command shows its signals. Saves that were on their way arrive meanwhile."""
+FORGET_SIGNAL_S = 8 * FORGET_POLL_S
+"""How long that command shows its signals. An engine that cannot look for so long drops its customers' deferred saves."""
 
 # -- shares of a setting ---------------------------------------------------
 

@@ -605,7 +605,8 @@ class Settings:
         False,
         config_values.flag,
         "Makes a full disk tier [evict from the largest customers first](docs/guides/storage.md#a-fair-disk-tier), so "
-        "that a flood with one `cache_salt` spares the others. Set it on all engines that write to the tier.",
+        "that a flood with one `cache_salt` displaces little of the others' KV. Set it on all engines that write to the "
+        "tier. It costs hits if a customer needs more than its share.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )

@@ -396,12 +396,12 @@ class DiskTier(Tier):
             self._limit.correct()
             self._remove_unfinished()
 
-    def _remove_unfinished(self) -> None:
-        now = os.stat(f"{self._top}/usage").st_mtime  # just written, so this is the file server's clock
+    def _remove_unfinished(self, just_written: str = "usage", older_s: float = ABANDONED_S) -> None:
+        now = os.stat(f"{self._top}/{just_written}").st_mtime  # the file server's clock
         with os.scandir(f"{self._top}/{NEW}") as files:
             for file in files:
                 with contextlib.suppress(FileNotFoundError):
-                    if _UNFINISHED.fullmatch(file.name) and abs(now - file.stat().st_mtime) > ABANDONED_S:
+                    if _UNFINISHED.fullmatch(file.name) and abs(now - file.stat().st_mtime) >= older_s:
                         os.unlink(file.path)
 
     # -- removing --------------------------------------------------------------
@@ -450,22 +450,23 @@ class DiskTier(Tier):
             locked(f"{self._top}/copy.lock", self._access, CLEAR_WAIT_S),
         ):
             os.pwrite(lock, uuid.uuid4().hex.encode(), 0)
+            with contextlib.suppress(FileNotFoundError):  # no KV is being written, so these files are a killed writer's
+                self._remove_unfinished("clear.lock", older_s=0)
             yield True
 
     def last_sweep(self) -> int:
         self._check()
         try:
-            with locked(f"{self._top}/sweep.lock", self._access, CLEAR_WAIT_S, shared=True) as lock:
-                return int.from_bytes(os.read(lock, _TIME_BYTES), "little")
-        except FileNotFoundError:  # no engine has written here yet
+            return int.from_bytes(Path(self._top, "sweep.lock").read_bytes()[:_TIME_BYTES], "little")
+        except FileNotFoundError:
             return 0
 
     def note_sweep(self, now: int) -> None:
-        with (
-            contextlib.suppress(FileNotFoundError),
-            locked(f"{self._top}/sweep.lock", self._access, CLEAR_WAIT_S) as lock,
-        ):
-            os.write(lock, now.to_bytes(_TIME_BYTES, "little"))
+        """A tier without writers would keep what a killed one has left, so this also removes that."""
+        with contextlib.suppress(FileNotFoundError):  # no engine has written here yet
+            with locked(f"{self._top}/sweep.lock", self._access, CLEAR_WAIT_S) as lock:
+                os.write(lock, now.to_bytes(_TIME_BYTES, "little"))
+            self._remove_unfinished("sweep.lock")
 
     def last_clear(self) -> bytes:
         try:
