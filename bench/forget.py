@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from bench.harness import Findings, Options
 from kvledger.cli.stored import connected
@@ -79,13 +80,14 @@ def _fill(client: MooncakeClient, disk: DiskTier, objects: int) -> None:
     chance = random.Random(0)
     for number in range(CUSTOMERS):
         suffix = periods.dated(Label(customer_of(str(number))), time.time(), AGE_S).suffix
-        for key in SPACE.object_keys(
-            shard=0, names=[chance.randbytes(32) + suffix for _ in range(objects // CUSTOMERS)]
-        ):
+        keys = SPACE.object_keys(shard=0, names=[chance.randbytes(32) + suffix for _ in range(objects // CUSTOMERS)])
+        native: Any = client._native  # noqa: SLF001 - `put_empty` would take two calls for each object
+        native.batch_put_session_start(keys, [1] * len(keys))
+        native.batch_put_session_end(keys)
+        for key in keys:
             path = Path(disk.path(key))
             path.parent.mkdir(exist_ok=True)
             path.touch()
-            client.put_empty(key)
 
 
 def _timed[T](client: MooncakeClient, call: Callable[[T], None], argument: T) -> tuple[float, float]:

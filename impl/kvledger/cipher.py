@@ -207,7 +207,8 @@ def _hidden(secret: Secret, start: str, blocks: Iterable[str]) -> Iterable[str]:
     digests = secret.hide_blocks(space, map(str.encode, blocks))
     endings = map(bytes.hex, map(itemgetter(slice(DIGEST_BYTES)), digests))
     unlabelled, label = labels.split(space)
-    start = unlabelled + label.keyed(secret).field + start.removeprefix(space)
+    if label.customer:
+        start = unlabelled + label.keyed(secret).field + start.removeprefix(space)
     return map(f"kvl{HIDDEN}@{start.partition('@')[2]}@{secret.fingerprint}".__add__, endings)
 
 

@@ -226,7 +226,7 @@ class Form(NamedTuple):
     def written_keys(self, space: "KeySpace", names: Iterable[bytes], *, shard: int, epoch: str) -> list[str]:
         """The same keys as their writer had them."""
         keys: list[str] = []
-        for label, alike in labels.by_label(names[:] if isinstance(names, Sequence) else list(names)):
+        for label, alike in labels.by_label(list(names)):
             keys += self._with_label(space, labels.NO_LABEL if self.is_unlabelled else label, alike, shard, epoch)
         return keys
 

@@ -9,9 +9,9 @@ In a key, the label follows the tenant: `[_cCUSTOMER][_dBEGIN-DEADLINE][_mem]`. 
 import hashlib
 import re
 import struct
-from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from itertools import groupby
+from operator import methodcaller
 from typing import NamedTuple
 
 from kvledger.secret import Secret
@@ -110,10 +110,12 @@ def without_label(name: bytes) -> bytes:
     return head[: len(_MAGIC) - _IN_NAME.size] + group if magic else name
 
 
-def by_label(names: Sequence[bytes]) -> Iterator[tuple[Label, Sequence[bytes]]]:
-    """Runs of names with one label, each `without_label`."""
-    if _MAGIC not in b"".join(names):  # most engines have no labels, and should not pay for a loop
-        yield NO_LABEL, names
-        return
-    for label, alike in groupby(names, label_of):
-        yield label, list(map(without_label, alike))
+def by_label(names: list[bytes]) -> list[tuple[Label, list[bytes]]]:
+    """Runs of names with one label, each `without_label`. The names of one request, as usual, need no loop in Python."""
+    joined = b"".join(names)
+    if _MAGIC not in joined:
+        return [(NO_LABEL, names)]
+    label = label_of(names[0])
+    if (suffix := label.suffix) and joined.count(suffix) == len(names):
+        return [(label, list(map(methodcaller("replace", suffix, b""), names)))]
+    return [(label, list(map(without_label, alike))) for label, alike in groupby(names, label_of)]
