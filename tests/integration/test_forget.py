@@ -159,7 +159,6 @@ def test_each_place_is_scanned_once(start):
         listings = stack.enter_context(mock.patch.object(masters, "list_keys", wraps=masters.list_keys))
         subfolders = stack.enter_context(mock.patch.object(layout, "files_in", wraps=layout.files_in))
         searches = stack.enter_context(mock.patch.object(MooncakeClient, "remove_matching"))
-        stack.enter_context(mock.patch("kvledger.tiers.disk.limit.Limit.correct"))  # it reads each changed subfolder
         assert "5 objects removed" in forget().output
     assert (listings.call_count, searches.call_count, subfolders.call_count) == (1, 0, layout.SUBFOLDERS)
 

@@ -30,7 +30,6 @@ def test_one_pass_removes_every_format_and_no_other_namespaces_key_is_parsed(tmp
         removals = exits.enter_context(spy(client, "remove_matching"))
         parsed = exits.enter_context(spy(stored, "parse_key"))
         subfolders = exits.enter_context(spy(layout, "files_in"))
-        exits.enter_context(mock.patch("kvledger.tiers.disk.limit.Limit.correct"))  # it reads each changed subfolder
         assert tiers.clear(force=force)
         assert (removals.call_count, subfolders.call_count) == (1, disk_scans * layout.SUBFOLDERS)
         assert {call.args[0] for call in parsed.call_args_list} <= set(OURS)

@@ -424,11 +424,10 @@ class DiskTier(Tier):
         self._check()
         removed = 0
         for subfolder, files in enumerate(self._files_with(selects)):
-            paths = [file.path for _, file in files]
-            self.distance.each(lambda path: Path(path).unlink(missing_ok=True), paths, kind=Call.DELETE)
-            if paths:
-                self._limit.correct([subfolder])
-            removed += len(paths)
+            sizes = self.distance.each(_delete, [file.path for _, file in files], kind=Call.DELETE)
+            if gone := [(subfolder, size) for size in sizes if size is not None]:
+                self._limit.release(gone)
+            removed += len(gone)
         return removed
 
     @contextmanager
@@ -489,6 +488,16 @@ class DiskTier(Tier):
                 held.enter_context(locked(f"{self._top}/copy.lock", self._access, 0, shared=True))
                 allowed = True
             yield allowed
+
+
+def _delete(path: str) -> int | None:
+    """The file's size. None if another process has deleted it."""
+    try:
+        size = os.lstat(path).st_size
+        os.unlink(path)
+    except FileNotFoundError:
+        return None
+    return size
 
 
 def read_file(file: int, row: memoryview) -> int:
