@@ -6,22 +6,17 @@ may be the customer's. Like `clear`, it begins a line with "not final" for each 
 
 import contextlib
 import dataclasses
-import re
 import time
-from collections import Counter
-from collections.abc import Iterator, Sequence
 from typing import Annotated
 
 import typer
 
-from kvledger import labels
 from kvledger.cli import leftovers, masters, stored, stored_files
 from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, settings_of, told
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
+from kvledger.cli.selections import Customer, Expired
 from kvledger.errors import StoreError
-from kvledger.expiry import patterns, periods
-from kvledger.keys import ANY_CUSTOMER, FORMATS, KEY_END, SIGNAL_GROUP, forget_signal, group_in, tenant_tag
-from kvledger.labels import NO_LABEL, Label
+from kvledger.keys import FORMATS, SIGNAL_GROUP, group_in, tenant_tag
 from kvledger.local_store.attachment import store_directory
 from kvledger.local_store.own_secret import OwnSecret
 from kvledger.local_store.store_secret import with_store_secrets
@@ -33,13 +28,9 @@ from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.secret_file import read_secrets, read_store_secrets
 from kvledger.settings.storage import Storage
-from kvledger.tiers.interface import Selects
 
 KEYS_PER_CALL = 4096
-USUAL_AGE_S = 86_400
-"""Decides by how much clocks may differ, if the command has no `max_age_s`."""
 _PAUSE_S = FORGET_POLL_S / 2
-_BEHIND_CUSTOMER = f"(?:{labels.TIMES})?(?:{labels.IN_MEMORY})?{KEY_END}"
 OUT_OF_REACH = (
     "not reached: the local prefix cache of running engines, from which a further request with this salt saves the KV "
     "again; saves that are still on their way; request logs (record_dir); and objects of kvledger 0.9.0 or earlier, "
@@ -83,81 +74,6 @@ def forget(
         remove(cache_salt, settings_of(kv_transfer_config), directories, master_http, old_master_http)
 
 
-class _Customer:
-    """Selects the keys of one customer. `tenant` is a `tenant_tag`, or empty for all tenants."""
-
-    def __init__(self, cache_salt: str, secrets: Sequence[Secret]) -> None:
-        self._plain = Label(labels.customer_of(cache_salt))
-        self._secrets = secrets
-        self._unknown = Counter[str]()
-        """For each secret that the command lacks, how many keys had a customer that is keyed with it."""
-
-    def _as_engines_store(self, label: Label) -> list[Label]:
-        """An engine with a secret tells the store no plain digest, and neither does the command."""
-        return [label.keyed(secret) for secret in self._secrets] or [label]
-
-    def pattern(self, tenant: str, *more: Label) -> str:
-        digests = "|".join(label.customer for label in (*self._as_engines_store(self._plain), *more))
-        return f"{tenant}_c(?:{digests}){_BEHIND_CUSTOMER}"
-
-    def selects(self, tenant: str) -> Selects:
-        """It also selects plain keys, and notes the keys that it cannot judge."""
-        is_selected = re.compile(self.pattern(tenant, self._plain)).search
-        not_known = "".join(f"(?!{secret.fingerprint[: labels.SECRET_DIGITS]})" for secret in self._secrets)
-        keyed = f"[0-9a-f]{{{labels.DIGEST_DIGITS}}}{not_known}([0-9a-f]{{{labels.SECRET_DIGITS}}})"
-        other_secret = re.compile(f"{tenant}_c{keyed}{_BEHIND_CUSTOMER}").search
-
-        def selects(key: str) -> object:
-            if found := other_secret(key):
-                self._unknown[found[1]] += 1
-            return is_selected(key)
-
-        return selects
-
-    def signals(self, tenant: str) -> list[str]:
-        """The signal that somebody is being forgotten comes last."""
-        named = [*self._as_engines_store(self._plain), *self._as_engines_store(Label(ANY_CUSTOMER))]
-        return [forget_signal(tenant, label) for label in (*named, NO_LABEL)]
-
-    def gaps(self) -> Iterator[str]:
-        for fingerprint, count in sorted(self._unknown.items()):
-            yield (
-                f"{count} objects may be this customer's: their labels are keyed with the secret {fingerprint}…, which the "
-                "command lacks. Run it again with that secret in store_secret or secret_file, or `kvledger clear` their "
-                "namespaces"
-            )
-
-
-class _Expired:
-    """Selects what a sweep removes: the expired keys, and those from a clock that is ahead."""
-
-    def __init__(self, max_age_s: int | None) -> None:
-        self._now = time.time()
-        self._latest = self._now + periods.tolerance_s(max_age_s or USUAL_AGE_S)
-        self._early = 0
-
-    def pattern(self, tenant: str) -> str:
-        start = tenant and f"{tenant}(?:{labels.CUSTOMER})?"
-        return f"{start}(?:{patterns.expired(self._now)}|{patterns.begun_after(self._latest)})"
-
-    def selects(self, tenant: str) -> Selects:
-        is_selected = re.compile(self.pattern(tenant)).search
-
-        def selects(key: str) -> object:
-            if found := is_selected(key):
-                self._early += labels.label_in(key).begin > self._latest
-            return found
-
-        return selects
-
-    def gaps(self) -> Iterator[str]:
-        if self._early:
-            yield (
-                f"{self._early} of these were written by a clock that is ahead of this host's, so some KV may have "
-                "stayed too long, or gone too early. Synchronize the clocks"
-            )
-
-
 @dataclasses.dataclass
 class _Outcome:
     """What the command has done, and what it must tell."""
@@ -186,16 +102,12 @@ def remove(
         if not masters.only_files(given, master_http, files):
             stores.append((masters.find(stack, given, master_http), master_http))
         store, tenant = stores[-1][0] if stores else None, _tenant(given)
-        selection = _Customer(cache_salt, _secrets(given, store, files)) if cache_salt else _Expired(given.max_age_s)
+        selection = Customer(cache_salt, _secrets(given, store, files)) if cache_salt else Expired(given.max_age_s)
         clients = []
         for storage, address in stores:
             with masters.noting_failure(files, failures):
                 clients.append((stack.enter_context(masters.client(storage, transfers=False)), storage, address))
-        if (
-            clients
-            and isinstance(selection, _Customer)
-            and not _tell_engines(clients[-1][0], selection.signals(tenant))
-        ):
+        if clients and isinstance(selection, Customer) and not _tell_engines(clients[-1][0], selection.signals(tenant)):
             outcome.doubts.append(
                 "the store took no note for the engines, so those with write_back may save the KV again"
             )
@@ -254,7 +166,7 @@ def _remove_from_memory(
     client: StoreClient,
     storage: Storage,
     master_http: str | None,
-    selection: _Customer | _Expired,
+    selection: Customer | Expired,
     outcome: _Outcome,
 ) -> None:
     """A list of the keys also shows other secrets, so the master's own search serves only where there is no list."""
@@ -273,7 +185,7 @@ def _remove_from_memory(
             return
     found = stored.remove(client, selection.pattern(tenant), force=True)
     outcome.objects += found
-    if isinstance(selection, _Customer):
+    if isinstance(selection, Customer):
         (outcome.doubts if found else outcome.gaps).append(
             f"the master at {storage.master} gave no list of this tenant's keys that fits, so objects under another secret "
             "would stay unseen. Check that the command has the engines' secret and tenant_id, and the right --master-http"

@@ -3,7 +3,8 @@
 import contextlib
 from unittest import mock
 
-from kvledger.cli import forgetting, stored_files
+from kvledger import labels
+from kvledger.cli import stored_files
 from kvledger.expiry import patterns, periods
 from kvledger.labels import Label, without_label
 from kvledger.protocol.known import KnownHashes
@@ -52,7 +53,7 @@ def one_customer():
     """All salts have the same digest."""
     with (
         _with_label(lambda label, _: label._replace(customer="1" * 16)),
-        mock.patch.object(forgetting.labels, "customer_of", return_value="1" * 16),
+        mock.patch.object(labels, "customer_of", return_value="1" * 16),
     ):
         yield
 
