@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 import threading
+import time
 from dataclasses import dataclass
 
 import pytest
@@ -17,6 +18,7 @@ import yaml
 from harness.cluster import Cluster, running_cluster
 from harness.model import default_model
 from kvledger.observe import metrics, state
+from kvledger.tiers.disk.tier import DiskTier
 from tests.support import alerts
 from tests.support.alerts import MINUTES_PER_PAGE, SCRAPERS, Page
 from tests.support.commands import kvledger
@@ -377,6 +379,19 @@ def the_disk_is_slow(site):
     for count in range(1, 7):
         site.ask_until(lambda count=count: served.total(metrics.FAULTS.full_name, fault="disk slow") >= count)
         site.scrape()
+
+
+@fires("AgeLimitAtRisk: clock wrong")
+def a_host_with_a_fast_clock_shares_the_disk_tier(site):
+    served = site.serve(disk_dir=str(site.folder / "disk"), max_age_s=100)
+    site.scrape()
+
+    def is_noticed():
+        DiskTier(site.folder / "disk").note_sweep(int(time.time()) + 3600)
+        return served.total(metrics.FAULTS.full_name, fault="clock wrong")
+
+    wait_until(is_noticed, SLOWEST_S, pause_s=0.5)
+    site.idle(4)
 
 
 @fires("WrongBytes")
