@@ -135,7 +135,7 @@ def unseen_reset():
 
 def trusted_code():
     """Unknown code counts as harmless if the weights look the same."""
-    return mock.patch.object(Epochs, "unknown_call", Epochs.weights_written)
+    return mock.patch.object(Epochs, "unknown_call", lambda self, call, _label="": self.weights_written(call))
 
 
 def never_equal():
