@@ -341,7 +341,7 @@ groups:
       - alert: KvledgerRequestsBypassStore
         expr: >-
           sum by (job, instance, engine, fault) (rate(vllm:kvledger_faults_total{
-          fault=~"request options refused|media not named by content|request not named by its hashes"}[15m])) > 0
+          fault=~"request options refused|media not named by content|request not named by its hashes|store not memory-only"}[15m])) > 0
         for: 30m
         labels: { severity: info }
         annotations:

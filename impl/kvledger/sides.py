@@ -43,7 +43,7 @@ from kvledger.observe.events import StoreEvents
 from kvledger.observe.export.exporter import Exporter
 from kvledger.observe.start_lines import StartLines
 from kvledger.observe.store_size import capacities, wanted_bytes
-from kvledger.observe.store_watch import watch_store
+from kvledger.observe.store_watch import has_metrics, watch_store
 from kvledger.protocol import Result
 from kvledger.refusals import check_hits_are_right
 from kvledger.runtime.clock import running_time
@@ -423,6 +423,8 @@ class Sides:
             usages = {one.tier.name: one.tier.figures for one in side.tiers if one.tier.is_disk}
             store = watch_store(self.storage, self.attachment, usages)
             observer.collect_stats(manager, store, asks_for_disks=self.storage.has_ssd_tier)
+        elif observer.store is None and not self.storage.is_local and has_metrics(self.storage):
+            observer.store = watch_store(self.storage, None)  # the option `disk` depends on the master's tiers
         if manager.block_pool.enable_kv_cache_events:
             observer.events = StoreEvents(manager, self._plan, local=settings.local_kv_events)
 

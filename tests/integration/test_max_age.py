@@ -25,7 +25,7 @@ from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from tests.support.clock import FakeClock, WallClock
 from tests.support.commands import kvledger
-from tests.support.customers import arrive, in_files, in_memory, serve, stored_tokens
+from tests.support.customers import arrive, await_first_reading, in_files, in_memory, serve, stored_tokens
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import wait_until
@@ -125,11 +125,12 @@ def test_a_request_that_waits_beyond_its_period_hits_only_within_the_grace(start
 
 
 @pytest.mark.parametrize("detail", ["period", "disk"])
-def test_explain_does_not_blame_the_stores_size_for_keys_with_another_label(start, clock, tmp_path, detail):
+def test_explain_does_not_blame_the_stores_size_for_keys_with_another_label(start, store, clock, tmp_path, detail):
     facts = {"record_dir": str(tmp_path / "logs"), "max_model_len": 1024, "num_blocks": 513}
     prompt = [number % 90 for number in range(300)]
     with mock.patch.object(requests, "WRITE_EVERY_S", 0.05):
-        engine = start(**facts)
+        engine = start(master_http=f"127.0.0.1:{store.metrics_port}", **facts)
+        await_first_reading(engine)
         serve(engine, SALT, prompt, disk=detail != "disk")
         clock.set(FIRST_LABEL.deadline if detail == "period" else clock() + 60)
         assert engine.scheduler.reset_prefix_cache()

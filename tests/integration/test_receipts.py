@@ -14,6 +14,7 @@ from kvledger.scheduler.lookup.load_cost import LoadCost
 from kvledger.tiers.disk.tier import DiskTier
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.engine.oracle import LAYERS
+from tests.support.customers import await_first_reading
 from tests.support.late_sibling import BESIDE_LATE_SIBLING, TWO_KVLEDGERS, LateSibling
 from tests.support.limits import HANG_S
 from tests.support.live import PROMPT, SHAPE
@@ -277,8 +278,10 @@ def test_nothing_is_kept_beyond_the_period(engines, monkeypatch):
 
 
 @pytest.mark.parametrize(("has_tier", "disk", "accepted"), [(False, True, 0), (True, True, 20), (True, False, 0)])
-def test_with_a_dead_master_only_a_disk_tier_accepts_tokens(engines, tmp_path, has_tier, disk, accepted):
-    front = Front(engines(**{"disk_dir": str(tmp_path)} if has_tier else {}))
+def test_with_a_dead_master_only_a_disk_tier_accepts_tokens(engines, store, tmp_path, has_tier, disk, accepted):
+    tier = {"disk_dir": str(tmp_path)} if has_tier else {}
+    front = Front(engines(master_http=f"127.0.0.1:{store.metrics_port}", **tier))
+    await_first_reading(front.engine)
     for client in front.engine.clients.values():
         client.add(Fault(operation="exists", code=int(Code.RPC_FAIL)))
     receipt = front.ask(PROMPT, asking(keep=60, disk=disk))

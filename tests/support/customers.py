@@ -6,6 +6,7 @@ from vllm.v1.request import Request
 from kvledger.keys import SIGNAL_GROUP, group_in
 from kvledger.mooncake.master_http import list_keys
 from tests.support.live import PROMPT
+from tests.support.processes import wait_until
 
 ASKED = [*PROMPT, 1]
 """A hit covers all of `PROMPT`."""
@@ -31,6 +32,13 @@ def stored_tokens(engine, salt):
     """What a request hits without the local prefix cache. It saves nothing."""
     assert engine.scheduler.reset_prefix_cache()
     return serve(engine, salt, store=False)
+
+
+def await_first_reading(engine):
+    """Until its master has told of its tiers, an engine saves nothing with `disk: false`. Returns the watch that asks."""
+    watch = engine.connector.scheduler_side.observer.store
+    wait_until(lambda: watch.is_memory_only)
+    return watch
 
 
 def in_memory(store):

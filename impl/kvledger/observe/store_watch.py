@@ -1,6 +1,7 @@
 """How full the store and the tiers are, and how fast they evict. A thread asks, so the scheduler never waits for these figures."""
 
 import logging
+import math
 import socket
 import threading
 import time
@@ -34,6 +35,8 @@ _UNKNOWN = (
 )
 WAIT_S = 2.0
 DAY_S = 86_400.0
+MEMORY_ONLY_S = 6 * STORE_READ_EVERY_S
+"""For so long, a reading without an SSD tier counts. A few readings in a row may fail."""
 Usage = Callable[[], Figures | None]
 
 
@@ -82,11 +85,17 @@ class StoreWatch:
         self.readings: Mapping[str, float] = {}
         """Without the figures of a tier that does not answer. Replaced as a whole, so readers need no lock."""
         self.uses_disks = False
+        self._memory_only_until = -math.inf
         self._store = store
         self._address = address
         self._recent: deque[tuple[float, Space]] = deque(maxlen=READINGS)
         self._failing = False
         self._closed = threading.Event()
+
+    @property
+    def is_memory_only(self) -> bool:
+        """Whether the master has lately said that no storage node has an SSD tier."""
+        return real_time() < self._memory_only_until
 
     def run(self) -> None:
         """The thread's work, until `close`."""
@@ -123,6 +132,7 @@ class StoreWatch:
         if now > since and space.evicted_from_anyone == before.evicted_from_anyone:  # else the tenant's rate is unknown
             readings[metrics.STORE_EVICTS.series(self._store)] = (space.evicted - before.evicted) / (now - since)
         self.uses_disks = bool(space.used.get("disk"))
+        self._memory_only_until = -math.inf if "disk" in space.used else now + MEMORY_ONLY_S
         return readings
 
     def close(self) -> None:

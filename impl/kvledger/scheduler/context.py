@@ -47,7 +47,7 @@ class Context:
         self.writes_back = writes_back(self.settings, self.plan, self.engine.facts)
         if self.settings.retention_fields:
             retention_fields.warn_without_plugin()
-        self.options = Options(faults, self._has_ssd_tier)
+        self.options = Options(faults, self._may_have_ssd_tier)
         self.adapters = Adapters(full=self.settings.weights_digest == "full")
         media = None if self.settings.trust_media_names else Media(faults)
         if self.engine.facts.numbers_media:
@@ -59,7 +59,9 @@ class Context:
         steps_in_flight = self.engine.facts.steps_in_flight
         self.observer = Observer(self.ledger, self.meter, self.recorder, self.names.of, faults, steps_in_flight)
 
-    def _has_ssd_tier(self) -> bool:
-        """A storage node with an SSD tier may join after the engine's start. Only the master's figures show that."""
+    def _may_have_ssd_tier(self) -> bool:
+        """A storage node with an SSD tier may join a master at any time. Only the master's figures can rule that out."""
         watch = self.observer.store
-        return self.storage.has_ssd_tier or (watch is not None and watch.uses_disks)
+        if self.storage.has_ssd_tier or (watch is not None and watch.uses_disks):
+            return True
+        return not (self.storage.is_local or (watch is not None and watch.is_memory_only))

@@ -34,9 +34,10 @@ _KINDS: dict[str, Any] = {
 }
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)([smh]?)")
 _UNIT_S = {"": 1, "s": 1, "m": 60, "h": 3600}
-_HAS_SSD_TIER = (
-    "a request with disk = false is neither stored nor loaded, because Mooncake's SSD tier writes every object to a "
-    "disk; to give such requests hits, use kvledger's disk tier (disk_dir) instead"
+_NOT_MEMORY_ONLY = (
+    "a request with disk = false is neither stored nor loaded, because the store has or may have Mooncake's SSD tier, "
+    "which writes every object to a disk; use kvledger's disk tier (disk_dir) instead, and set master_http to host:port "
+    "of the master's --metrics_port"
 )
 
 
@@ -100,12 +101,12 @@ def what_is_wrong(given: object) -> str:
 class Options:
     """The options of requests. Each request's are read once, so what is refused is counted once.
 
-    `has_ssd_tier` says whether the store itself writes its objects to a disk.
+    `may_have_ssd_tier` is False only if the store is known not to write its objects to a disk.
     """
 
-    def __init__(self, faults: Faults, has_ssd_tier: Callable[[], bool] = lambda: False) -> None:
+    def __init__(self, faults: Faults, may_have_ssd_tier: Callable[[], bool] = lambda: False) -> None:
         self._faults = faults
-        self._has_ssd_tier = has_ssd_tier
+        self._may_have_ssd_tier = may_have_ssd_tier
         self._read: WeakKeyDictionary[Request, RequestOptions] = WeakKeyDictionary()
 
     def of(self, request: "Request") -> RequestOptions:
@@ -119,10 +120,10 @@ class Options:
                 options = replace(options, max_store_tokens=min(limit, options.max_store_tokens))
             elif limit is not None:  # vLLM's connectors ignore such a value, too
                 self._faults.record("request option ignored", f"{COMMON_LIMIT} = {limit!r:.80}; use a number from 0 on")
-            if not options.disk and self._has_ssd_tier():
+            if not options.disk and self._may_have_ssd_tier():
                 # A load could write, too: a hit in an old store is copied into this store.
                 options = replace(options, load=False, store=False)
-                self._faults.record("store not memory-only", _HAS_SSD_TIER)
+                self._faults.record("store not memory-only", _NOT_MEMORY_ONLY)
             self._read[request] = options
         return self._read[request]
 

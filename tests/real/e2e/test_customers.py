@@ -76,6 +76,13 @@ def test_the_commands_of_the_guide_warm_bill_and_erase_a_customer(environment, t
         wait_until(lambda: files() == 2 * blocks)
         assert len(re.findall(rf"[0-9a-f]{{16}}\W+{blocks} ", typed(show, leaves))) == 3
 
+        in_memory = {"cache_salt": stays, "prompt_cache_retention": "in_memory"}
+        for expected in (0, BLOCK_TOKENS * 2):
+            usage = json.loads(served.call("/v1/completions", {"model": NAME, "prompt": [7] * 65} | in_memory))["usage"]
+            assert (usage["prompt_tokens_details"] or {}).get("cached_tokens", 0) == expected
+            served.await_idle()
+            served.forget()
+
         assert "0 files removed" in typed(sweep)
         assert f"{blocks} files removed" in typed(erase, leaves)
         assert files() == blocks

@@ -42,6 +42,7 @@ def store(folder):
 def served(folder, store):
     variables = ONE_THREAD_PER_RANK | {
         "KVLEDGER_MASTER_SERVER_ADDRESS": store.master_address,
+        "KVLEDGER_MASTER_HTTP": f"127.0.0.1:{store.metrics_port}",
         "KVLEDGER_MODE": "standalone-store",
         "KVLEDGER_STORE_SECRET": store_secret(),
         "KVLEDGER_DISK_DIR": str(folder / "disk"),
