@@ -5,4 +5,4 @@ what it stored. A connector on Mooncake also meets a simulated store that can be
 Authors start at `kvledger_conformance.testing`.
 """
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"

@@ -7,4 +7,4 @@ imports. Each folder's `__init__.py` says what belongs there.
 """
 
 __all__ = ["__version__"]
-__version__ = "0.9.0"
+__version__ = "0.10.0"
