@@ -2,14 +2,16 @@
 
 Right KV has the number of the weights that computed it, which starts at 0. The negative grades are below.
 Only KV of the current weights is saved. KV of other weights may stay in vLLM's cache, because a trainer may want that
-(`old` in the model `Epochs`). KV with a still lower grade may be wrong, and is evicted.
+(`old` in the model `Epochs`). So may KV that another engine has handed over, because vLLM alone would keep it, too.
+KV with a still lower grade may be wrong, and is evicted.
 """
 
 from collections.abc import Iterable
 
 UNKNOWN_WEIGHTS = -1
-UNCONFIRMED = -2
-ON_NAN = -3
+HANDED_OVER = -2
+UNCONFIRMED = -3
+ON_NAN = -4
 
 
 class WeightGrades:

@@ -68,6 +68,15 @@ class Blocks:
         block_ids.discard(NO_BLOCK)
         return block_ids
 
+    def lacks_last_window(self, request: "Request") -> bool:
+        """Whether the request's last token attends to a position without a block.
+
+        After a load of all tokens, vLLM computes the last one again. But it has allocated the windows for the token after it.
+        """
+        tables, last = self.tables(request.request_id), request.num_tokens - 1
+        windows = (group for group in self._plan.groups if group.slides and not group.recurrent)
+        return any(tables[group.index][group.first_seen(last)] == NO_BLOCK for group in windows)
+
     def free_unread(self, request: "Request") -> None:
         """Before a load: give back the blocks that vLLM has allocated for the hit, and that the request will never read."""
         for group in self._plan.groups:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
 from kvledger.protocol import Job
-from kvledger.protocol.grades import UNCONFIRMED, UNKNOWN_WEIGHTS
+from kvledger.protocol.grades import HANDED_OVER, UNCONFIRMED, UNKNOWN_WEIGHTS
 from kvledger.protocol.marks import Cause, Mark, Marks, Verdicts, Writer
 from kvledger.runtime.faults import NAN_ADVICE, NAN_FOUND, Faults
 from kvledger.scheduler.blocks import Blocks
@@ -29,6 +29,14 @@ _MEANINGS = {
         "or give each version its own cache_salt"
     ),
 }
+_UNTRUSTED_HANDOVER = (
+    "a request is not saved, because another engine hands its KV over, and kvledger cannot check that KV. "
+    "A decode engine that should save its answers needs save_decode_cache"
+)
+_WITHOUT_WINDOW = (
+    "another connector loads a whole prompt, and vLLM has no block for the first position that its last token attends to. "
+    "The answer may be wrong, as it would be without kvledger, so its KV is not saved (conformance/upstream/README.md, T37)"
+)
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -38,6 +46,7 @@ class _RequestWriter(Writer):
     preemptions: int
     """The request's count at the admission. With a higher count, the request has lost this admission's blocks."""
     trusts_load: bool = True
+    trusts_handover: bool = True
     is_reported: bool = False
     """Without a prefix cache: whether a fault has said that the admission is not saved."""
 
@@ -132,6 +141,10 @@ class ConfirmedBlocks:
         """Save nothing of this new admission if another connector loads its KV, because that KV may be of other weights."""
         self._writers[request].trusts_load = False
 
+    def distrust_handover(self, request: "Request") -> None:
+        """Like `distrust_load`, because the request names the engine that this KV would come from (`handovers.py`)."""
+        self._writers[request].trusts_handover = False
+
     def loads_ended(self, finished: Collection[str], failed: Collection[str], bad_blocks: Collection[int]) -> None:
         """The loads of the `finished` request ids are over on all ranks. A failure may be told earlier."""
         self.marks.did_not_arrive(bad_blocks)
@@ -224,9 +237,18 @@ class ConfirmedBlocks:
                 self.marks.start(writer)
             else:
                 self._loading[request] = writer
-                if not writer.trusts_load:
-                    self.marks.lower(writer, UNKNOWN_WEIGHTS)
+                self._grade_load(request, writer)
         self._admitted.clear()
+
+    def _grade_load(self, request: "Request", writer: _RequestWriter) -> None:
+        if not writer.trusts_load:
+            self.marks.lower(writer, UNKNOWN_WEIGHTS)
+        if request.num_computed_tokens == request.num_tokens and self._blocks.lacks_last_window(request):
+            self.marks.lower(writer, HANDED_OVER)
+            self._faults.record("handover without its window", _WITHOUT_WINDOW)
+        elif not writer.trusts_handover:
+            self.marks.lower(writer, HANDED_OVER)
+            self._faults.record("handover not saved", _UNTRUSTED_HANDOVER, level=logging.INFO)
 
     def _check_copies(self, output: "SchedulerOutput") -> None:
         """Take back each promise whose copy this step may not make. A step without a forward may skip its copies."""

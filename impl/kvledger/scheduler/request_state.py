@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from kvledger.protocol import Job
 from kvledger.scheduler.conversations.turns import TurnState
 from kvledger.scheduler.deferred import Origin
+from kvledger.scheduler.handovers import names_a_source
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.placement_hints import Home
 from kvledger.scheduler.retention.requests import KeptPrefix
@@ -25,13 +26,25 @@ class RequestState:
     Unlike an `Admission`, it survives a preemption.
     """
 
-    __slots__ = ("admitted", "hit", "is_delivered", "kept_prefix", "last_load", "offer", "request", "sources", "turn")
+    __slots__ = (
+        "admitted",
+        "hit",
+        "is_delivered",
+        "is_handover",
+        "kept_prefix",
+        "last_load",
+        "offer",
+        "request",
+        "sources",
+        "turn",
+    )
 
     def __init__(self, request: "Request") -> None:
         self.request = request
         self.hit = HitState(request)
         self.turn = TurnState(request)
         self.last_load: Job | None = None
+        self.is_handover = names_a_source(request)
         self.is_delivered = False
         """Whether another connector has begun to deliver the KV of its prompt."""
         self.kept_prefix: KeptPrefix | None = None

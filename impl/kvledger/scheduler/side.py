@@ -136,6 +136,8 @@ class SchedulerSide:
         self._clock = clock
         self._stopped_kinds = frozenset[Kind]() if may_save else frozenset({Kind.STORE})
         """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or ranks that differ."""
+        self._distrusts_handovers = may_save and not self._settings.save_decode_cache
+        """A decode engine's answers rest on handovers, so an operator who wants them saved has to trust those."""
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions(requests=self._requests)
         self._arrivals = itertools.count()
@@ -292,6 +294,8 @@ class SchedulerSide:
         load = self._hits.accept(state.hit, num_external_tokens, self.blocks.tables)
         self.confirmed.admitted(request)
         self._weights.admitted(request, has_load=load is not None)
+        if state.is_handover and load is None and self._distrusts_handovers:
+            self.confirmed.distrust_handover(request)
         admission = self._admissions.current(request)
         if request.resumable and self._may_resume_wrongly(admission):
             self.confirmed.dropped_token(request)

@@ -20,6 +20,7 @@ from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.deferred import DeferredSaves, Origin
 from kvledger.scheduler.forgotten import ForgetWatch
+from kvledger.scheduler.handovers import is_disaggregated
 from kvledger.scheduler.placement_hints import Home
 from kvledger.scheduler.request_state import Admission
 from kvledger.vllm_glue.free_queue import FreeQueue
@@ -89,10 +90,8 @@ class WriteBack:
     def may_defer(self, admission: Admission) -> bool:
         """False if somebody depends on the request's save, or if vLLM may rewrite the request's blocks."""
         request = admission.request
-        given = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
-        is_disaggregated = given.get("do_remote_decode") or given.get("do_remote_prefill")
         is_kept = admission.state.kept_prefix is not None or self._context.options.of(request).keep
-        return not (is_disaggregated or is_kept or request.resumable)
+        return not (is_disaggregated(request) or is_kept or request.resumable)
 
     def defer(
         self,

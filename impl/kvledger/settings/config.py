@@ -209,7 +209,7 @@ class Settings:
         False,
         config_values.flag,
         "Saves the KV of generated tokens as well as that of prompts. Turn it on if the next turn of a chat may go to "
-        "a different engine.",
+        "a different engine. In disaggregated prefill, it also trusts the KV that another engine hands over.",
         group=Group.MAIN,
         hits=Hits.KEPT,
     )
@@ -286,7 +286,7 @@ class Settings:
         "full",
         config_values.choice("sampled", "full"),
         "How kvledger [identifies a checkpoint](docs/reference/sharing.md#the-models-files): `full` reads every byte "
-        "once. If you set `full` yourself, that includes untouched downloads from the Hugging Face Hub. `sampled` reads "
+        "once. If you set `full` yourself, a download from the Hugging Face Hub counts by its bytes, too. `sampled` reads "
         "only samples of a checkpoint above 256 MiB, and so confuses checkpoints that differ in a few values.",
         group=Group.SHARING,
         hits=Hits.KEPT,
@@ -327,7 +327,7 @@ class Settings:
     integrity: Literal["on", "off", "crc32c"] = setting(
         "on",
         config_values.choice("on", "off", "crc32c"),
-        "With `on`, the engine verifies each loaded object against a checksum. `off` skips the check and uses "
+        "With `on`, the engine verifies each plain object against a checksum. `off` skips the check and uses "
         "separate keys. Choose `crc32c`, which needs `kvledger[integrity]`, only to load objects that were saved with "
         "it.",
         group=Group.TRANSFERS,
@@ -345,7 +345,7 @@ class Settings:
     compression: Literal["auto", "off", "zstd"] = setting(
         "auto",
         config_values.choice("auto", "off", "zstd"),
-        "`auto` [packs bf16 KV](docs/guides/storage.md#packing) losslessly. `off` stores plain objects, which saves CPU "
+        "`auto` [packs bf16 KV](docs/guides/storage.md#packing) losslessly. `off` leaves it unpacked, which saves CPU "
         "time. `zstd` packs like `auto`, and also loads what that value has stored up to release 0.9.0.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
