@@ -6,7 +6,7 @@ The cache has a folder for each model. In it, `blobs/` has the files under their
 import hashlib
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from kvledger.identity.digest_cache import DigestCache
@@ -60,11 +60,10 @@ class Snapshot:
     def edited(self, files: Sequence[Path], cache: DigestCache) -> list[Path]:
         """Those of these large files for which the commit cannot stand.
 
-        Nothing is read if all files have the times of a download. After an edit, a copy of the cache, or a change of
-        its owner, each blob is compared with its name once.
+        Nothing is read if the files have times that only a download leaves. Otherwise each blob is compared with its name once.
         """
         blobs = {file: blob for file in files if (blob := self._blob_of(file))}
-        if blobs and not all(self._is_fresh(file, blob) for file, blob in blobs.items()):
+        if blobs and not self._are_as_downloaded(blobs):
 
             def hashes() -> str:
                 sizes = {blob: blob.stat().st_size for blob in blobs.values()}
@@ -88,15 +87,24 @@ class Snapshot:
             return self._listed.get(file.relative_to(self._folder).as_posix()) == name
         return _BLOB.fullmatch(name) is not None and (self._blobs / name).exists()
 
-    def _is_fresh(self, file: Path, blob: Path) -> bool:
-        """Whether nothing has touched the blob since its first link. Later commits link the same blob again."""
+    def _are_as_downloaded(self, blobs: Mapping[Path, Path]) -> bool:
+        """Whether each blob was linked right after its last change, and some of them long before the others.
+
+        A copy of the cache writes all blobs and then all links. So it can pass the first test, if it is quick or has one
+        large file, but never both.
+        """
+        linked = {blob: self._first_linked_ns(file, blob) for file, blob in blobs.items()}
+        for blob, at_ns in linked.items():
+            stat = blob.stat()
+            if stat.st_mtime_ns > at_ns or not 0 <= at_ns - stat.st_ctime_ns <= LINK_DELAY_NS:
+                return False
+        return max(linked.values()) - min(linked.values()) > LINK_DELAY_NS
+
+    def _first_linked_ns(self, file: Path, blob: Path) -> int:
+        """Later commits link the same blob again."""
         places = (snapshot / file.relative_to(self._folder) for snapshot in self._folder.parent.iterdir())
-        first = min(
-            (place.lstat() for place in places if place.is_symlink() and place.readlink().name == blob.name),
-            key=lambda link: link.st_mtime_ns,
-        )
-        stat = blob.stat()
-        return stat.st_mtime_ns <= first.st_mtime_ns and 0 <= first.st_mtime_ns - stat.st_ctime_ns <= LINK_DELAY_NS
+        links = (place for place in places if place.is_symlink() and place.readlink().name == blob.name)
+        return min(link.lstat().st_mtime_ns for link in links)
 
 
 def _listing(tree: Path) -> dict[str, str] | None:

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import time
 
 import pytest
 
@@ -148,6 +149,17 @@ def test_an_edit_is_still_noticed_in_a_copy_of_the_cache(snapshot, tmp_path, mon
     assert of_files() != UNTOUCHED
 
 
+def test_an_edit_is_still_noticed_in_a_quick_copy_of_the_cache(snapshot):
+    """As `cp -r` leaves a small model: each link follows its blob at once, just as in a download."""
+    edit_the_weights_through_their_link(snapshot)
+    home = snapshot.parent.parent
+    original = home.rename(home.with_name("original"))
+    for folder in ("blobs", "snapshots", "refs"):
+        shutil.copytree(original / folder, home / folder, symlinks=True, copy_function=shutil.copyfile)
+    os.utime(snapshot / WEIGHTS, follow_symlinks=False)
+    assert of_files() != UNTOUCHED
+
+
 @pytest.mark.parametrize("name", [CONFIG, WEIGHTS])
 def test_with_a_download_dir_each_file_counts_where_vllm_reads_it(snapshot, tmp_path, name):
     """Transformers takes config.json from the usual cache all the same."""
@@ -159,16 +171,26 @@ def test_with_a_download_dir_each_file_counts_where_vllm_reads_it(snapshot, tmp_
 
 
 @pytest.mark.parametrize("is_listed", [False, True])
-def test_the_weights_of_an_untouched_download_are_not_read(snapshot, monkeypatch, is_listed):
+def test_the_weights_of_a_long_download_are_not_read(tmp_path, monkeypatch, is_listed):
+    model = make_model(tmp_path / "upstream")
+    snapshot = make_snapshot(tmp_path / "hub", COMMIT_A, model=model)
+    # No call can set a file's ctime, so the time between the two shards has to pass.
+    time.sleep(1.1 * hub.LINK_DELAY_NS / 1e9)
+    (model / WEIGHTS).unlink()
+    (model / CONFIG).unlink()
+    save_tensors(model / "second.safetensors", seed=1)
+    make_snapshot(tmp_path / "hub", COMMIT_A, model=model)
     if is_listed:
         list_the_commit(snapshot)
-    (snapshot / "tokenizer_config.json").write_text('{"chat_template": "new"}')
     reads = counted_reads(monkeypatch)
     assert (of_files(), reads) == (UNTOUCHED, [])
 
 
-def test_a_touched_download_keeps_its_keys_and_is_read_once(snapshot, monkeypatch):
-    os.utime(snapshot / WEIGHTS, (2**32, 2**32))
+@pytest.mark.parametrize("is_touched", [False, True])
+def test_any_other_download_keeps_its_keys_and_is_read_once(snapshot, monkeypatch, is_touched):
+    (snapshot / "tokenizer_config.json").write_text('{"chat_template": "new"}')
+    if is_touched:
+        os.utime(snapshot / WEIGHTS, (2**32, 2**32))
     reads = counted_reads(monkeypatch)
     for _ in range(2):
         restart()
