@@ -82,12 +82,7 @@ class LlmProcess:
 def started(side: str, ranks: int, settings: dict[str, Any] | None = None, /, **options: Any) -> Iterator[LlmProcess]:
     """An engine that is ready, with one side's connector or (`RAW`) none. `settings` go to the connector, `options` to vLLM."""
     if side != RAW:
-        module, name = CONNECTORS[side]
-        connector = {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both"}
-        options["kv_transfer_config"] = {
-            **connector,
-            "kv_connector_extra_config": extra_config(side, **(settings or {})),
-        }
+        options["kv_transfer_config"] = transfer_config(side, settings or {})
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         Path(folder, "config.json").write_text(json.dumps(MODEL))
         environment = os.environ | engine_environment(ranks)
@@ -100,6 +95,12 @@ def started(side: str, ranks: int, settings: dict[str, Any] | None = None, /, **
             # The figures are taken, however the engine ends.
             with engine.awake(), contextlib.suppress(CallError, ChildError):
                 child.call("shutdown", {}, END_S)
+
+
+def transfer_config(side: str, settings: dict[str, Any]) -> dict[str, Any]:
+    module, name = CONNECTORS[side]
+    connector = {"kv_connector": name, "kv_connector_module_path": module, "kv_role": "kv_both"}
+    return connector | {"kv_connector_extra_config": extra_config(side, **settings)}
 
 
 def engine_environment(ranks: int) -> dict[str, str]:

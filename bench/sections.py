@@ -39,15 +39,21 @@ SECTIONS = (
     Section(
         heading="Hits and saves",
         sentence="`transfer` measures how fast 256 MiB move, and the CPU time of all processes together.",
-        names="(defaults|remote store), blocks of ",
+        names="(defaults|remote store)( without encryption)?, blocks of ",
         raw="memory copy",
         reworded={" into a used store": "", " holds its blocks": ", time until its blocks are free"},
     ),
     Section(
         heading="Real engines",
-        sentence="`serving` measures first tokens and throughput with a small random model.",
-        names="first token of a store hit|control: |computing and storing |decode throughput",
+        sentence="`serving` measures first tokens with a small random model.",
+        names="first token of a store hit|control: |computing and storing ",
         reworded={"control: first token of a local hit": "the same from vLLM's own cache"},
+    ),
+    Section(
+        heading="Decoding",
+        sentence="`decoding` measures how many times as long a real engine decodes as with a connector that does nothing.",
+        names="time to decode, ",
+        reworded={"time to decode, ": ""},
     ),
     Section(
         heading="A busy engine",

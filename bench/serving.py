@@ -1,10 +1,10 @@
-"""What a user of real engines sees: the first token with and without a hit, and throughput while prompts are stored.
+"""What a user of real engines sees: the first token with and without a hit, and what storing adds to a prefill.
 
 Three engines with the same tiny model stand side by side: without a connector, with the in-tree one, with kvledger.
 Each connector has its default deployment.
 
 The model has random weights, 4 layers, and 8 KiB of KV for each token. An engine's speed differs from start to start,
-and each side has only one engine. A ratio from 0.88 to 1.11 for computing or decoding therefore shows no difference.
+and each side has only one engine. A ratio from 0.88 to 1.11 for computing therefore shows no difference.
 """
 
 import contextlib
@@ -26,13 +26,8 @@ LENGTHS = (2048, 8192)
 QUICK_LENGTHS = (2048,)
 RANKS = (1, 2) if len(os.sched_getaffinity(0)) > 2 else (1,)
 """Two ranks that wait for each other leave a store no time on two cores: nothing would be measured but that."""
-STORING = 2048
-"""The length of the prompts that are stored beside decoding."""
+WARM_UP_TOKENS = 2048
 NUM_BLOCKS = 1024
-DECODES = 8
-DECODE_TOKENS = 96
-STORED_BESIDE = 4
-"""Prompts that are computed, and stored, while the others decode."""
 STORED_BOUND_S = 10.0
 STORE_TRIES = 3
 POLL_S = 0.01
@@ -72,7 +67,7 @@ class Site:
 
 
 def run(options: Options) -> Findings:
-    """Rows and the curve of the first token, for each number of ranks, and of decoding on one rank."""
+    """Rows and the curve of the first token, for each number of ranks."""
     found = Findings()
     for ranks in RANKS:
         options.say(f"  {ranks} rank(s): engines start")
@@ -80,8 +75,6 @@ def run(options: Options) -> Findings:
             options.say("  engines are up")
             _first_tokens(site, options, found)
             found.notes[f"in the store and computed, TP {ranks}"] = dict(site.computed)
-            if ranks == 1:
-                _decoding(site, options, found)
     return found
 
 
@@ -98,12 +91,9 @@ def _site(ranks: int) -> Iterator[Site]:
         for side, engine in site.engines.items():  # the first prompts are slower than all later ones
             with engine.awake():
                 for _ in range(2):
-                    engine.serve([prompt_of(next(_numbers), STORING + 1)], [2])
-                    site.settle(side, STORING // BLOCK)
+                    engine.serve([prompt_of(next(_numbers), WARM_UP_TOKENS + 1)], [2])
+                    site.settle(side, WARM_UP_TOKENS // BLOCK)
         yield site
-
-
-# -- the first token -------------------------------------------------------
 
 
 def _first_tokens(site: Site, options: Options, found: Findings) -> None:
@@ -172,26 +162,3 @@ def first_token(engine: LlmProcess, prompt: list[int], hit: int = 0) -> float:
     if served.cached_tokens != hit:
         raise RuntimeError(f"{served.cached_tokens} of {hit} tokens were hit")
     return 1e3 * served.seconds
-
-
-# -- decoding --------------------------------------------------------------
-
-
-def _decoding(site: Site, options: Options, found: Findings) -> None:
-    """Tokens a second of requests that decode: alone, and beside prompts that are computed and stored."""
-    alone = Samples(Row("decode throughput, nothing is stored", "tokens/s", better="higher"))
-    beside = Samples(Row("decode throughput while prompts are stored", "tokens/s", better="higher"))
-    for order in alternating(options.repetitions(7)):
-        for side in (RAW, *order):
-            with site.engines[side].awake():
-                alone.add(side, _decode(site, side, 0))
-                beside.add(side, _decode(site, side, STORED_BESIDE))
-    found.measures.extend([alone.measure(), beside.measure()])
-
-
-def _decode(site: Site, side: str, stored: int) -> float:
-    short = [prompt_of(next(_numbers), BLOCK - 1) for _ in range(DECODES)]  # no full block: nothing to store
-    long = [prompt_of(next(_numbers), STORING + 1) for _ in range(stored)]
-    served = site.engines[side].serve([*short, *long], [DECODE_TOKENS] * DECODES + [1] * stored)
-    site.settle(side, stored * STORING // BLOCK)
-    return DECODES * DECODE_TOKENS / served.seconds

@@ -7,6 +7,7 @@ from bench.harness import IN_TREE, KVLEDGER, OFFLOADING, Options
 BASELINE = "baseline"
 """The last release, or the commit of `--against`."""
 BASELINE_COMMIT = "71efb5e8"
+UNENCRYPTED = "unencrypted"
 LIMITED = "limited"
 OWN_CACHE = "own_cache"
 NO_READS = "no_reads"
@@ -14,6 +15,7 @@ WRITE_BACK = "write_back"
 SSD_TIER = "ssd_tier"
 TITLES = {
     KVLEDGER: "kvledger",
+    UNENCRYPTED: "without encryption",
     LIMITED: "with --max-num-inflight-kv-loads",
     BASELINE: "0.9.0",
     IN_TREE: "in-tree",
@@ -24,7 +26,7 @@ TITLES = {
     SSD_TIER: "Mooncake's SSD tier",
 }
 SIMULATED_GPU = (KVLEDGER, LIMITED, BASELINE, IN_TREE, OFFLOADING, OWN_CACHE, NO_READS, WRITE_BACK)
-REAL_ENGINES = (KVLEDGER, BASELINE, IN_TREE, OFFLOADING)
+REAL_ENGINES = (KVLEDGER, UNENCRYPTED, BASELINE, IN_TREE, OFFLOADING)
 REAL_DISK = (KVLEDGER, OFFLOADING, SSD_TIER)
 
 

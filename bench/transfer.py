@@ -4,7 +4,7 @@ Each round moves 256 MiB in blocks of 32 layers, and the CPU time is that of all
 for 5 s, and the first write to each page of its memory is slow. All other saves go into memory that was written before.
 
 The remote store is another process on loopback TCP. Its TCP queue is made longer, because long loads of the in-tree
-connector would otherwise fail.
+connector would otherwise fail. In the rows without encryption, kvledger has `store_secret: off`, and still packs.
 """
 
 import contextlib
@@ -34,7 +34,13 @@ COMPUTED_BYTES_PER_S = 400e6
 MANY = 16
 START_S = 5.0
 """From the start of a store to its first save. A real engine needs longer to start."""
-DEPLOYMENTS = {"defaults": by_default, "remote store": remote}
+CASES = {
+    "defaults": (by_default, BLOCK_BYTES, {}),
+    "defaults without encryption": (by_default, BLOCK_BYTES[:1], {"store_secret": "off"}),
+    "remote store": (remote, BLOCK_BYTES, {}),
+    "remote store without encryption": (remote, BLOCK_BYTES[:1], {"store_secret": "off"}),
+}
+"""Each case's deployment, its sizes of blocks, and kvledger's settings."""
 LONG, SHORT = "one long hit", f"{MANY} hits at once"
 HITS = {LONG: 1, SHORT: MANY}
 """Each kind of hit, and its number of prompts."""
@@ -84,7 +90,9 @@ def run(options: Options) -> Findings:
     """For each deployment, block size and kind of work: a row of speed, and a row of CPU time."""
     torch.set_num_threads(1)
     found = Findings()
-    for name, block_bytes in itertools.product(DEPLOYMENTS, BLOCK_BYTES[: 1 if options.quick else None]):
+    runs = [(name, size) for name, (_, sizes, _) in CASES.items() for size in sizes[: 1 if options.quick else None]]
+    for name, block_bytes in runs:
+        deploy, _, settings = CASES[name]
         title = f"{name}, blocks of {block_bytes >> 10:,} KiB"
         options.say(f"  {title}")
         rows = {
@@ -96,9 +104,11 @@ def run(options: Options) -> Findings:
         }
         held = Samples(Row(f"{title}: {USED} holds its blocks", "ms"))
         with contextlib.ExitStack() as stack:
-            sites = {side: start(stack, side, DEPLOYMENTS[name], block_bytes) for side in SIDES}
+            sites = {
+                side: start(stack, side, deploy, block_bytes, **settings if side == KVLEDGER else {}) for side in SIDES
+            }
             time.sleep(0 if options.quick else START_S)
-            for work, side, figures in measure(sites, options.repetitions(9 if name == "defaults" else 5, 1)):
+            for work, side, figures in measure(sites, options.repetitions(9 if deploy is by_default else 5, 1)):
                 for samples, figure in zip(rows[work], figures, strict=True):
                     samples.add(side, figure)
                 if work == USED and side != RAW:

@@ -29,7 +29,7 @@ class Model:
 FIVE_FOURTHS = 20 << 10
 """For real objects of 5 × 2ⁿ bytes, which Mooncake rounds up by the same share. At half the size, headers would change that."""
 MODELS = {
-    "llama": Model("Llama 3.1 70B", 320, 0, (512, 1024, 2048), block_bytes=FIVE_FOURTHS),
+    "llama": Model("Llama 3.1 70B", 320, 0, (512, 768, 1024, 1536, 2048), block_bytes=FIVE_FOURTHS),
     "qwen3.5": Model("Qwen3.5 397B", 32, 185.3, (64, 128, 256)),
     "kimi-k3": Model("Kimi K3", 27, 428.6, (64, 128, 256)),
     "nemotron-3": Model("Nemotron 3 Super", 4, 162.3, (16, 32, 64), bf16=False),
