@@ -1,4 +1,4 @@
-"""An engine keeps its namespace of 0.9.0, wherever that was right. The code of 0.9.0 gives the expected values."""
+"""An engine keeps its namespace of 0.9.0, wherever that was right, and only there. The code of 0.9.0 gives its values."""
 
 import json
 import os
@@ -22,7 +22,7 @@ file.write_text(json.dumps({{name: fingerprint(engine_facts(*case)) for name, ca
 """
 
 
-def test_the_namespaces_that_were_right_stay(tmp_path, monkeypatch):
+def test_the_namespaces_that_were_right_stay_and_the_unsafe_ones_change(tmp_path, monkeypatch):
     small = make_model(tmp_path / "small", weights=tensors(2))
     make_model(small / "checkpoint-1", weights=tensors(2, seed=1))
     large = make_model(tmp_path / "large", weights=tensors(40))
@@ -35,9 +35,15 @@ def test_the_namespaces_that_were_right_stay(tmp_path, monkeypatch):
         cases |= {
             f"{path} {digest}": (str(path), {"weights_digest": digest}) for path in (small, large, snapshot, copy)
         }
+    edited = make_snapshot(tmp_path / "edited hub", COMMIT_A, model=make_model(tmp_path / "original"))
+    config = json.loads((edited / "config.json").read_text())
+    (edited / "config.json").write_text(json.dumps(config | {"rope_theta": 5.0}))
+    unsafe = {"large": (str(large), {}), "edited in the Hub's cache": (str(edited), {})}
+    cases |= unsafe
     (file := tmp_path / "cases.json").write_text(json.dumps(cases))
     (tmp_path / "release").mkdir()
     monkeypatch.setitem(os.environ, "HF_HUB_OFFLINE", "1")
     run_in_last_release(tmp_path / "release", IN_RELEASE, file)
     monkeypatch.setattr(weights, "FULL_BELOW", SMALL_BYTES)
-    assert {name: fingerprint(engine_facts(*case)) for name, case in cases.items()} == json.loads(file.read_text())
+    earlier = json.loads(file.read_text())
+    assert {name for name, case in cases.items() if fingerprint(engine_facts(*case)) != earlier[name]} == unsafe.keys()
