@@ -1,4 +1,6 @@
-"""Every exception that kvledger raises on purpose. What may live here: exception classes, nothing else."""
+"""Every exception that kvledger raises on purpose. What may live here: exception classes, and what their messages need."""
+
+import re
 
 __all__ = [
     "ConfigError",
@@ -10,6 +12,14 @@ __all__ = [
     "StuckCopyError",
     "UnsupportedError",
 ]
+
+# Up to the last "@", because a password may contain any character.
+_PASSWORD = re.compile(r"(?<=://).*(?=@)", re.DOTALL)
+
+
+def without_password(address: object) -> str:
+    """An address as a message shows it. A master's locator may carry a password: `redis://:PASSWORD@HOST`."""
+    return _PASSWORD.sub("…", str(address))
 
 
 class KvledgerError(Exception):
@@ -46,7 +56,7 @@ class ConfigError(KvledgerError):
         self.remedy = remedy
         self.source = source
         origin = f" (from {source})" if source else ""
-        super().__init__(f"{self._SUBJECT} {field} = {value!r}{origin}: {remedy}")
+        super().__init__(f"{self._SUBJECT} {field} = {without_password(repr(value))}{origin}: {remedy}")
 
     def __reduce__(self) -> tuple[type["ConfigError"], tuple[object, ...]]:
         return type(self), (self.field, self.value, self.remedy, self.source)

@@ -29,7 +29,7 @@ from typing import Any
 from kvledger import __version__
 from kvledger.cli import disk_check, hidden, master_flags, masters, stored
 from kvledger.cli.stored_files import inherited_disk_dir
-from kvledger.errors import KvledgerError, StoreError
+from kvledger.errors import KvledgerError, StoreError, without_password
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, ENCRYPTED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
@@ -508,7 +508,7 @@ def round_trip(settings: Settings, node_bytes: int = 0, *, with_secrets: bool = 
         if not has_room and own_bytes:
             has_room = _tested(storage, min(own_bytes, TEST_SEGMENT_BYTES), needs_room=True)
         remarks = list(_store_secrets(storage)) if with_secrets else []
-    where = f"the store at {storage.master}"
+    where = f"the store at {without_password(storage.master)}"
     if has_room:
         yield Finding(True, f"{where} works: a test object was written and read back")
     else:

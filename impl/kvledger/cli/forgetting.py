@@ -15,7 +15,7 @@ from kvledger.cli import leftovers, masters, stored, stored_files
 from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, settings_of, told
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
 from kvledger.cli.selections import Customer, Expired
-from kvledger.errors import StoreError
+from kvledger.errors import StoreError, without_password
 from kvledger.keys import FORMATS, SIGNAL_GROUP, group_in, tenant_tag
 from kvledger.local_store.attachment import store_directory
 from kvledger.local_store.own_secret import OwnSecret
@@ -187,8 +187,9 @@ def _remove_from_memory(
     outcome.objects += found
     if isinstance(selection, Customer):
         (outcome.doubts if found else outcome.gaps).append(
-            f"the master at {storage.master} gave no list of this tenant's keys that fits, so objects under another secret "
-            "would stay unseen. Check that the command has the engines' secret and tenant_id, and the right --master-http"
+            f"the master at {without_password(storage.master)} gave no list of this tenant's keys that fits, so objects "
+            "under another secret would stay unseen. Check that the command has the engines' secret and tenant_id, and "
+            "the right --master-http"
         )
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from kvledger.errors import StoreError
+from kvledger.errors import StoreError, without_password
 from kvledger.mooncake.client import HEALTHY
 from kvledger.mooncake.codes import Code, describe
 from kvledger.mooncake.host.addresses import check_master, own_address, settle_family
@@ -127,7 +127,8 @@ def set_up(
         raise StoreError("setup", code, remedy)
     if is_locator(master) and (health := int(native.health_check())) != HEALTHY:
         close_handle(native, "set-up")
-        raise StoreError("health_check", health, f"no master is found through {master}; start one, or correct it")
+        remedy = f"no master is found through {without_password(master)}; start one, or correct it"
+        raise StoreError("health_check", health, remedy)
     return Handle(module, native, folder)
 
 
@@ -151,7 +152,7 @@ def _setup_remedy(settings: ClientSettings, segment_bytes: int, code: int | None
     master = settings.master_server_address
     unusual = [settings.protocol] if settings.protocol not in ("tcp", "rdma") else []
     if is_locator(master):
-        unusual.append(f"{master} in master_server_address")
+        unusual.append(f"{without_password(master)} in master_server_address")
     if settings.protocol in ONLY_BY_DISCOVERY and os.environ.get(DISCOVERY) != "1" and code != Code.RPC_FAIL:
         cause = (
             f"protocol: Mooncake's store takes {settings.protocol} only with {DISCOVERY}=1, and the installed {build} "

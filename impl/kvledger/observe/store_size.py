@@ -5,6 +5,7 @@ import math
 from typing import NamedTuple
 
 from kvledger.cache.groups import GroupPlan
+from kvledger.errors import without_password
 from kvledger.mooncake.host.memory import GIB, grown_size, readable, shared_in_use
 from kvledger.observe.store_watch import space_of
 from kvledger.settings.storage import Storage
@@ -82,7 +83,7 @@ def _describe(storage: Storage) -> str:
     if storage.has_ssd_tier:
         disks.append("Mooncake's SSD tier")
     encryption = "encrypted" if storage.settings.secret_file or storage.store_secrets else "not encrypted"
-    return f"{store} at {storage.master}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
+    return f"{store} at {without_password(storage.master)}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
 
 
 def _local_remedy(wanted: int, local_bytes: int, *, has_disk: bool, is_auto: bool) -> str:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kvledger.errors import ConfigError, UnsupportedError
+from kvledger.errors import ConfigError, UnsupportedError, without_password
 from kvledger.keys import fingerprint
 from kvledger.settings.config import Settings
 from kvledger.settings.loading import MOONCAKE_VARIABLES, load_settings
@@ -74,14 +74,17 @@ def check_one_store(own: Joined, ranks: Iterable[Joined]) -> None:
         else:
             one = True
             if own.master != rank.master:  # two names of one master, as far as anybody can tell here
-                logger.warning("kvledger: the scheduler asks the store at %s, a rank uses %s", own.master, rank.master)
+                logger.warning(
+                    "kvledger: the scheduler asks the store at %s, a rank uses %s",
+                    without_password(own.master), without_password(rank.master),
+                )  # fmt: skip
         if not one:
             spans_hosts = own.is_local and rank.is_local and own.place.network != rank.place.network
             raise (UnsupportedError if spans_hosts else ConfigError)(
                 "master_server_address",
                 rank.master,
-                f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks {own.master}; "
-                + _how_to_join(own, rank),
+                f"a rank on {rank.place.host} uses this store, and the scheduler on {own.place.host} asks "
+                f"{without_password(own.master)}; {_how_to_join(own, rank)}",
                 f"the environment on {rank.place.host}",
             )
 

@@ -18,7 +18,7 @@ from kvledger.cli.doctor import round_trip
 from kvledger.cli.verify.report import say
 from kvledger.cli.verify.server import PREFIX
 from kvledger.cli.verify.stopping import NotChecked, stop_if_wrong
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import ConfigError, StoreError, without_password
 from kvledger.keys import FORMATS
 from kvledger.local_store.attachment import ensure_local_store
 from kvledger.local_store.launch import modest_size
@@ -129,7 +129,7 @@ class Store:
     def describe(self) -> str:
         if self.temporary:
             return "a temporary local store"
-        return f"the store at {self.storage.master}, over {self.storage.settings.protocol}"
+        return f"the store at {without_password(self.storage.master)}, over {self.storage.settings.protocol}"
 
     def _memory(self) -> tuple[float, float] | None:
         """The capacity and the used bytes, if the master tells them."""
@@ -165,7 +165,7 @@ class Store:
         """Raises NotChecked if so many bytes could evict other objects."""
         if not self._guarded:
             return
-        room, master = self.room(), self.storage.master
+        room, master = self.room(), without_password(self.storage.master)
         if room is None:
             raise NotChecked(
                 f"the master at {master} does not tell how full it is, so the check might evict objects; check that the "

@@ -20,7 +20,7 @@ from socket import AF_INET, AF_INET6, AddressFamily
 
 import psutil
 
-from kvledger.errors import StoreError
+from kvledger.errors import StoreError, without_password
 from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.settings.config_values import endpoints, is_locator
 from kvledger.settings.place import HostId
@@ -71,7 +71,7 @@ def settle_family(master: str) -> AddressFamily:
         raise StoreError(
             "setup",
             None,
-            f"the master at {master} has no IPv4 address; set {IPV6_SWITCH}=1 in this process's environment",
+            f"the master at {without_password(master)} has no IPv4 address; set {IPV6_SWITCH}=1 in this process's environment",
         )
     os.environ[IPV6_SWITCH] = "1"
     return AF_INET6
@@ -178,7 +178,10 @@ def _checked(settings: ClientSettings, named: str, master: str, *, gives_memory:
     elif _family(host) in (None, family):
         return named
     if refused:
-        remedy = f"{fault}, and the master is at {master}; use the address by which that host reaches this one, or leave it out"
+        remedy = (
+            f"{fault}, and the master is at {without_password(master)}; use the address by which that host reaches this "
+            "one, or leave it out"
+        )
         raise settings.written.refusal("local_hostname", remedy)
     logger.warning("kvledger: local_hostname = %s: %s", named, fault)
     return named
@@ -209,8 +212,8 @@ def _way(master: str, family: AddressFamily) -> tuple[str, str]:
         raise StoreError(
             "setup",
             None,
-            f"this host has no {_SHOWN[family]} address that leads to the master at {master}; connect it, or set "
-            f"local_hostname (IPv6 is used if {IPV6_SWITCH}=1 is set in every process that joins the store)",
+            f"this host has no {_SHOWN[family]} address that leads to the master at {without_password(master)}; "
+            f"connect it, or set local_hostname (IPv6 is used if {IPV6_SWITCH}=1 is set in every process that joins the store)",
         )
     return own, masters
 
