@@ -130,11 +130,23 @@ def test_an_upgrade_of_the_engines_leaves_the_store_running(cluster, tmp_path):
         assert [role for role in before if release.seen("deployments", role)["spec"] != before[role]] == restarted
 
 
+def test_only_the_upgrade_that_creates_the_secret_advises_to_adopt_plain_objects(cluster, tmp_path):
+    """Later, the command would make an object authentic that somebody has planted meanwhile."""
+    unpack_last_release(tmp_path)
+    release = Release(cluster)
+    release.install({}, tmp_path / "deploy/chart")
+    notes = release.upgrade({})
+    assert "exec deploy/kv-engines -- kvledger secret adopt" in notes
+    for values in ({}, {"engines.storeSecret": "fleet-secret"}):
+        assert "adopt" not in release.upgrade(values)
+    assert "only if nobody else could have written to the store" in notes
+
+
 def test_the_secret_outlasts_upgrades_rollbacks_and_a_new_install(cluster, tmp_path):
     unpack_last_release(tmp_path)
     release = Release(cluster)
     release.install({}, tmp_path / "deploy/chart")
-    assert "exec deploy/kv-engines -- kvledger secret adopt" in release.upgrade({})
+    release.upgrade({})
     first = release.secrets()
     assert first.keys() == {"kv-store-secret"}
     steps = {
