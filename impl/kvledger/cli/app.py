@@ -6,6 +6,7 @@ import io
 import json
 import logging
 import os
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -273,7 +274,7 @@ def show(
             "--output",
             "-o",
             metavar="HTML_FILE",
-            help="The HTML file to write. Default: FILE.html in the current directory.",
+            help="The HTML file to write. Default: FILE.html in the current directory, which replaces only an earlier timeline.",
         ),
     ] = None,
     verdicts: Annotated[
@@ -296,8 +297,12 @@ def show(
         line = timeline.read(file) if file.suffix == ".json" else event_timeline.read(file)
         if verdicts:
             event_timeline.judge(line, file, verdicts)
-    output = output or Path(f"{file.name.split('.')[0]}.html")
     try:
+        if output is None:
+            output = Path(f"{file.name.split('.')[0]}.html")
+            if os.path.lexists(output) and not timeline.is_page(output):
+                remedy = f"name another file with -o, or replace this one with -o {shlex.quote(str(output))}"
+                raise typer.BadParameter(f"{output} exists and is no timeline; {remedy}", param_hint="--output")
         output.write_text(line.page(), encoding="utf-8")
     except OSError as error:
         raise typer.BadParameter(f"{output} cannot be written: {error.strerror}", param_hint="--output") from error

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 from kvledger.errors import NotATraceError
 
 PAGE = Path(__file__).with_suffix(".html")
+_IN_EVERY_PAGE = b'<script id="data" type="text/plain">H4sIAAAAAAA'
+"""The start of a page's data: gzip's header without a time, in base64. The pages of earlier releases have it, too."""
 WHATS = ("owned", "pinned", "queued", "reads", "writes", "sends", "stored", "unsafe")
 """What may be so of a row; the page draws each in its own way.
 
@@ -162,3 +164,8 @@ def _numbers(texts: Iterable[str]) -> dict[str, int]:
 def _natural(text: str) -> list[tuple[int, str]]:
     """A key that sorts block 9 before block 10."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", text)]
+
+
+def is_page(path: Path) -> bool:
+    """Whether this file is the page of a timeline. Raises OSError."""
+    return path.is_file() and _IN_EVERY_PAGE in path.read_bytes()

@@ -53,6 +53,26 @@ def test_the_command_draws_a_trace_and_says_what_is_broken(tmp_path):
     assert not re.search(r"""(src|href)=|url\(|@import|https?:""", text), "the page must need nothing else"
 
 
+@pytest.mark.parametrize("name", ["index.html", "linked.html"])
+def test_the_default_output_replaces_only_a_timelines_page(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    Path("index.json").write_text(json.dumps(written(("one.", [A]))))
+    page, own = Path("index.html"), b"<!doctype html>\n<title>my own \xff</title>"
+    Path(name).write_bytes(own)
+    if name != page.name:
+        page.symlink_to(name)
+
+    refused = CliRunner().invoke(app, ["trace", "show", "index.json"])
+    assert (refused.exit_code, page.read_bytes()) == (2, own)
+    assert "-o index.html" in refused.output
+
+    assert CliRunner().invoke(app, ["trace", "show", "index.json", "-o", "index.html"]).exit_code == 0
+    first = page.read_bytes()
+    Path("index.json").write_text(json.dumps(written(("two.", [B]))))
+    assert CliRunner().invoke(app, ["trace", "show", "index.json"]).exit_code == 0
+    assert page.read_bytes() not in (own, first)
+
+
 def browse(page: Path, folder: Path) -> tuple[str, list[str]]:
     """The document as a browser leaves it, and its console."""
     browser = program("chromium", "chromium-browser", "google-chrome")
