@@ -28,6 +28,7 @@ import gzip
 import json
 import logging
 import os
+import tempfile
 import zlib
 from pathlib import Path
 from typing import IO, Any
@@ -48,13 +49,15 @@ class TraceRecorder:
 
     def __init__(self, folder: str, **header: Any) -> None:
         self._seq = 0
-        self.path = Path(folder) / f"trace-{os.getpid()}-{id(self):x}.jsonl"
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
-            self._file: IO[str] | None = self.path.open("w", encoding="utf-8", buffering=1)
+            Path(folder).mkdir(parents=True, exist_ok=True)
+            # Only this user can read the file, because its block hashes confirm a guessed prompt.
+            descriptor, name = tempfile.mkstemp(".jsonl", f"trace-{os.getpid()}-", folder)
         except OSError as error:
             remedy = f"no file can be made there ({error.strerror}); name a directory that this user may write to"
             raise ConfigError("trace_dir", folder, remedy) from error
+        self.path = Path(name)
+        self._file: IO[str] | None = os.fdopen(descriptor, "w", encoding="utf-8", buffering=1)
         self.record("Header", version=VERSION, **header)
 
     def record(self, action: str, **fields: Any) -> None:

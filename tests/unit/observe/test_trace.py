@@ -2,7 +2,9 @@
 
 import gzip
 import json
+import os
 import signal
+import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +24,17 @@ from tests.support.limits import HANG_S
 def test_a_folder_that_cannot_be_written_is_refused_by_name():
     with pytest.raises(ConfigError, match=r"trace_dir = '/proc/none'.*name a directory that this user may write to"):
         TraceRecorder("/proc/none")
+
+
+def test_only_its_user_can_read_a_trace(tmp_path):
+    """Its block hashes confirm a guessed prompt."""
+    before = os.umask(0)
+    try:
+        recorder = TraceRecorder(str(tmp_path))
+    finally:
+        os.umask(before)
+    recorder.close()
+    assert stat.S_IMODE(recorder.path.stat().st_mode) == 0o600
 
 
 def test_a_full_disk_ends_the_recording_and_nothing_else(tmp_path, caplog):
