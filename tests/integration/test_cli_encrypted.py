@@ -11,6 +11,7 @@ import pytest
 
 from kvledger.cli import doctor, gauges
 from kvledger.cli.verify.store import Store
+from kvledger.errors import ConfigError
 from kvledger.local_store.attachment import show_local_store
 from kvledger.mooncake.master_http import list_keys
 from kvledger.mooncake.native import MooncakeClient
@@ -21,6 +22,8 @@ from kvledger.tiers.disk.tier import DiskTier
 from tests.support.commands import kvledger
 from tests.support.live import PROMPT, live_engine, on_embedded
 from tests.support.processes import running, wait_until
+from tests.support.users import reachable_directory
+from tests.support.volumes import read_only_view
 
 
 def secret_file(folder, seed, mode=0o600):
@@ -62,8 +65,16 @@ def test_the_store_command_does_not_read_the_secret(tmp_path):
     wait_until(lambda: show_local_store(load_settings({}, variables)) is None, pause_s=0.1)
 
 
-def test_an_engine_with_two_ranks_warns_once_of_a_file_that_all_can_read(engines, tmp_path, caplog):
-    engines(ranks=2, secret_file=secret_file(tmp_path, 1, 0o644))
+def test_an_engine_refuses_a_file_that_all_can_read(engines):
+    with reachable_directory() as folder, pytest.raises(ConfigError, match="chmod o-rw"):
+        engines(secret_file=secret_file(folder, 1, 0o644))
+
+
+def test_an_engine_with_two_ranks_warns_once_of_a_mounted_file_that_all_can_read(engines, tmp_path, caplog):
+    name = Path(secret_file(tmp_path, 1, 0o644)).name
+    tmp_path.chmod(0o755)
+    with reachable_directory() as folder, read_only_view(tmp_path, folder / "volume") as volume:
+        engines(ranks=2, secret_file=str(volume / name))
     assert sum("every user can read" in line for line in caplog.messages) == 1
 
 

@@ -1,9 +1,13 @@
 """Reads the files that `secret_file` and `store_secret` name. `secret_text.py` parses their content."""
 
 import os
+import shlex
 import stat
+from pathlib import Path
+from typing import NamedTuple
 
 from kvledger.errors import ConfigError
+from kvledger.runtime import place
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.config_values import AUTO
@@ -61,8 +65,13 @@ def check_secret_is_chosen(settings: Settings) -> None:
 
 
 def check_can_encrypt(settings: Settings, *, only_with_file: bool = False) -> None:
-    """Raise ConfigError if an engine with these settings would encrypt, and this host lacks the file or the package for that."""
+    """Raise ConfigError if an engine with these settings would encrypt, and this host lacks a safe file or the package for that.
+
+    Only this check refuses a file that is open to all users, so commands can still change it, and remove what it has encrypted.
+    """
     has_file = read_secrets(settings) or read_store_secrets(settings)
+    if (exposure := _exposure(settings.named_secret_file)) and exposure.is_refused:
+        raise settings.refusal("store_secret" if settings.secret_file is None else "secret_file", exposure.text)
     if has_file or (settings.uses_own_secret and not (only_with_file or settings.asks_for_direct)):
         try:
             from cryptography import __version__ as version
@@ -95,14 +104,37 @@ def read_materials(path: str) -> list[bytes]:
 
 def permission_warnings(path: str | None) -> list[str]:
     """A warning if all users can read or change the file."""
+    exposure = _exposure(path)
+    return [] if exposure is None else [exposure.text]
+
+
+class _Exposure(NamedTuple):
+    """A secret's file is open to all users. The text is the cause and the remedy."""
+
+    text: str
+    is_refused: bool
+
+
+def _exposure(path: str | None) -> _Exposure | None:
     if path is None:
-        return []
+        return None
+    file = Path(os.path.realpath(os.path.expanduser(path)))
     try:
-        mode = os.stat(os.path.expanduser(path)).st_mode
+        mode = file.stat().st_mode
+        is_reachable = all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents)
+        is_read_only = bool(os.statvfs(file).f_flag & os.ST_RDONLY)
     except OSError:  # whoever reads the file reports that
-        return []
-    if not mode & (stat.S_IROTH | stat.S_IWOTH):
-        return []
-    verb = "read" if mode & stat.S_IROTH else "change"
-    remedy = "run `chmod o-rw` on that file, or in Kubernetes give its volume defaultMode 0440"
-    return [f"every user can {verb} the secret in {path}; {remedy}"]
+        return None
+    if not (is_reachable and mode & (stat.S_IROTH | stat.S_IWOTH)):
+        return None
+    cause = f"every user can {'read' if mode & stat.S_IROTH else 'change'} the secret in {path}"
+    # Kubernetes and Docker mount secrets with such modes. Only the container's users get there, and they cannot run `chmod`.
+    if is_read_only or (place.is_mount_point(file) and not mode & stat.S_IWOTH):
+        remedy = "run `chmod o-rw` on the original, or in Kubernetes give its volume defaultMode 0440"
+        return _Exposure(f"{cause}; {remedy}", is_refused=False)
+    name = shlex.quote(str(file))
+    remedy = (
+        f"run `chmod o-rw {name}`. If others may have seen or changed it, then run `kvledger secret rotate {name}` and "
+        f"`kvledger secret retire {name}`"
+    )
+    return _Exposure(f"{cause} (mode {stat.S_IMODE(mode):04o}), so an engine refuses it; {remedy}", is_refused=True)

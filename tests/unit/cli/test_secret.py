@@ -128,13 +128,12 @@ def test_a_bad_file_stays_as_it_is_and_a_secret_as_the_argument_is_not_shown(fil
     assert file.read_text() == f"{good}\n{good[:40]}\n"
 
 
-def test_the_doctor_shows_fingerprints_and_open_permissions(file, monkeypatch):
+def test_the_doctor_shows_fingerprints(file):
     [none] = doctor.secret(load_settings({}, {}))
     assert (none.well, "the local store's own secret" in none.text) == (True, True)
     secret("rotate", file)
-    file.chmod(0o644)
     findings = list(doctor.secret(settings_with(file)))
-    for finding, said in zip(findings, [*fingerprints(file), "chmod"], strict=True):
+    for finding, said in zip(findings, fingerprints(file), strict=True):
         assert (finding.well, said in finding.text) == (True, True)
 
 

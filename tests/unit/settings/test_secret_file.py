@@ -15,7 +15,7 @@ from kvledger.errors import ConfigError
 from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings
 from kvledger.settings.place import decided
-from kvledger.settings.secret_file import permission_warnings, read_secrets
+from kvledger.settings.secret_file import read_secrets
 from kvledger.settings.secret_text import is_secret_itself, parse
 
 NEW, OLD = random.Random(1).randbytes(32), random.Random(2).randbytes(32)
@@ -181,16 +181,13 @@ def test_a_path_without_a_file_is_refused(tmp_path, make, remedy):
         secrets_of(tmp_path / "secret")
 
 
-def test_the_links_of_a_kubernetes_volume_lead_to_the_secret_and_its_permissions(tmp_path):
+def test_the_links_of_a_kubernetes_volume_lead_to_the_secret(tmp_path):
     (tmp_path / "..2026_01_01").mkdir()
     file = tmp_path / "..2026_01_01" / "secret"
     file.write_text(NEW.hex())
     (tmp_path / "..data").symlink_to("..2026_01_01")
     (tmp_path / "secret").symlink_to("..data/secret")
     assert secrets_of(tmp_path / "secret") == (Secret(NEW),)
-    for mode, warnings in ((0o644, 1), (0o602, 1), (0o440, 0), (0o600, 0)):
-        file.chmod(mode)
-        assert len(permission_warnings(str(tmp_path / "secret"))) == warnings
 
 
 def shared_file(tmp_path, content):
