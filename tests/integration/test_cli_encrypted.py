@@ -145,6 +145,7 @@ def counts_of(row):
 @pytest.mark.parametrize("settings", [{}, {"compression": "zstd", "cache_prefix": "team"}], ids=str)
 def test_a_block_in_memory_and_in_a_file_counts_once_and_is_cleared_for_good(local, tmp_path, settings):
     folder, facts = DiskTier(tmp_path / "disk"), {"around": on_embedded(tmp_path / "store"), "ranks": 2, **settings}
+    facts["disk_dir"] = str(folder.root)  # the store's starter has secret_file, so this engine would not inherit it
     with live_engine(local, **facts) as engine:
         engine.serve("a", PROMPT)
         engine.await_files()

@@ -94,10 +94,9 @@ class LocalStore:
         return self.info.segment_bytes
 
     def storage(self, settings: Settings, *, may_load: bool = True) -> Storage:
-        """Where the KV lives for a process with these settings. Without its own `disk_dir`, it inherits the store's disk tier."""
+        """Where the KV lives for a process with these settings. Without `disk_dir`, it may inherit the store's disk tier."""
         info = self.info
-        is_same = settings.inherit_disk_dir if settings.disk_dir is None else _own_disk_dir(settings) == info.disk
-        has_stores_tier = is_same and bool(info.disk) and not info.ssd_tier
+        has_stores_tier = (_own_disk_dir(settings) or info.disk_tier_for(settings)) == info.disk and not info.ssd_tier
         return Storage(
             settings=settings,
             master=info.master_address,
@@ -196,12 +195,14 @@ def ensure_local_store(settings: Settings, *, role: Role = "engine", lingers: bo
     Raises ConfigError for a setting that cannot be, StoreError if no daemon starts or answers: with what it has said.
     """
     directory = store_directory(settings)
+    may_use_disk = role != "check" and (settings.disk_dir is not None or settings.inherit_disk_dir)
     request = Request(
         ask="lease",
         linger_s=settings.embedded_linger_s if lingers else 0.0,
         disk_dir=None if role == "check" else _own_disk_dir(settings),
         disk_size=settings.disk_size,
         shares_folder=role == "service",
+        encrypts_disk=may_use_disk and settings.secret_file is not None,
         max_age_s=None if role == "check" else settings.max_age_s,
     )
     deadline = running_time() + _join_timeout_s(directory, settings)
@@ -452,9 +453,15 @@ def _say_state(store: LocalStore, settings: Settings, role: Role) -> None:
     info = store.info
     if role == "engine" and not info.ssd_tier:
         # An engine's log must not name a disk tier that only other engines use.
-        disk = _own_disk_dir(settings) or (info.disk if settings.inherit_disk_dir else "")
+        disk = _own_disk_dir(settings) or info.disk_tier_for(settings) or ""
         info = dataclasses.replace(info, disk=disk, disk_bytes=settings.disk_size or 0, folders=())
-        if not info.disk and store.info.folders and settings.inherit_disk_dir:
+        if not disk and store.info.is_disk_encrypted and settings.inherit_disk_dir:
+            logger.warning(
+                "kvledger: this engine has no secret_file, so it does not inherit the disk tier in %s, which another engine "
+                "encrypts; set secret_file, name a directory in disk_dir, or set inherit_disk_dir to false",
+                store.info.disk,
+            )
+        elif not disk and store.info.folders and settings.inherit_disk_dir:
             logger.info("kvledger: other engines have a disk tier, but this engine has none; to use it, set disk_dir")
     logger.info(
         "kvledger: local store at %s, %s, daemon pid %d, log %s",

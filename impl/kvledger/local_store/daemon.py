@@ -75,14 +75,16 @@ def _take_host_socket(settings: Settings) -> socket.socket | None:
     return None
 
 
-def _serve(listener: socket.socket, directory: Path, log: str, settings: Settings, start_timeout_s: float) -> None:
+def _serve(
+    listener: socket.socket, directory: Path, log: str, settings: Settings, start_timeout_s: float, *, encrypted: bool
+) -> None:
     """The daemon's life, from its own process on. Does not return."""
     store: Store | None = None
     status = 1
     try:
         inherited = drop_inherited_limits()
         with bounded(start_timeout_s):
-            store = Store(settings, directory)
+            store = Store(settings, directory, is_disk_encrypted=encrypted)
         store.inherited = inherited
         store.remember_settings(settings.segment_bytes)
         end_first_without_memory()
@@ -125,6 +127,7 @@ def main() -> None:
     parser.add_argument("--segment-bytes", type=int, required=True)
     parser.add_argument("--owners", type=int)
     parser.add_argument("--disk", type=json.loads, default={}, help="the settings of the disk, as JSON")
+    parser.add_argument("--encrypted", action="store_true", help="the starter encrypts the disk tier")
     parser.add_argument("--start-timeout-s", type=float, required=True)
     parser.add_argument("--report", type=int, required=True)
     options = parser.parse_args()
@@ -147,7 +150,7 @@ def main() -> None:
     _report(options.report, LISTENS)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # whoever started it may have blocked some, `kvledger store` for one
     settings = Settings(global_segment_size=options.segment_bytes, store_owners=options.owners, **options.disk)
-    _serve(listener, options.directory, path, settings, options.start_timeout_s)
+    _serve(listener, options.directory, path, settings, options.start_timeout_s, encrypted=options.encrypted)
 
 
 def _report(descriptor: int, message: bytes) -> None:

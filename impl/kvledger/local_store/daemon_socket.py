@@ -139,6 +139,7 @@ class Request:
     An attachment names its `disk_dir`, so that commands find that disk tier. Only `kvledger store` sets `shares_folder`, which
     passes the disk tier on to engines that have none, in place of the one that the store was started with. After an
     attachment with `max_age_s`, the store sweeps its memory and that disk tier, also when the engine has gone.
+    An attachment that `encrypts_disk` has `secret_file`, and uses its `disk_dir`, or else the disk tier that it inherits.
 
     "secret" asks for the local store's own secret. A store that has told nobody its secret yet takes the offered `secrets`.
     Any store takes them if the request `replaces_secret`.
@@ -152,6 +153,7 @@ class Request:
     disk_dir: str | None = None
     disk_size: int | None = None
     shares_folder: bool = False
+    encrypts_disk: bool = False
     max_age_s: int | None = None
     secrets: Sequence[str] = dataclasses.field(default=(), repr=False)
     """In hex."""
@@ -189,6 +191,8 @@ class DaemonInfo:
     """How the master names the memory owners of this process."""
     disk: str = ""
     """The directory of the `ssd_tier`, or else the disk tier that engines without a `disk_dir` use. Empty if there is neither."""
+    is_disk_encrypted: bool = False
+    """Whether an engine of this store has used the disk tier in `disk` with `secret_file`."""
     folders: Sequence[str] = ()
     """The disk tiers that attachments have named."""
     disk_bytes: int = 0
@@ -209,6 +213,12 @@ class DaemonInfo:
     """Whether the SSD tier had files of 0.9.0 when the store started."""
     converted_with: str | None = None
     """The fingerprint in `CONVERTED`, which is left out of `folders`."""
+
+    def disk_tier_for(self, settings: Settings) -> str | None:
+        """The disk tier that an engine with these settings inherits if it has no `disk_dir`."""
+        # An encrypted disk tier may be open to users who must neither read nor forge plain KV.
+        is_safe = not self.is_disk_encrypted or settings.secret_file is not None
+        return self.disk if self.disk and not self.ssd_tier and settings.inherit_disk_dir and is_safe else None
 
     def describe(self) -> str:
         """Memory and disk, for a line that people read."""

@@ -70,10 +70,12 @@ def launched_daemon(directory: Path, settings: Settings, disk_dir: str | None) -
     During the block, the launcher waits for the daemon. If the daemon ends, its status arrives on the yielded connection.
     """
     store = _store_settings(directory, settings, disk_dir)
+    # The starter's attachment says so too, but another engine may attach first.
+    encrypted = settings.secret_file is not None and disk_dir is not None and disk_dir == store.disk_dir
     report, launchers_end = socket.socketpair()
     with report:
         with launchers_end:
-            launcher = _start_launcher(directory, store, launchers_end.fileno())
+            launcher = _start_launcher(directory, store, launchers_end.fileno(), encrypted=encrypted)
         with launcher:
             try:
                 yield report if _await_launch(launcher, report, directory) else None
@@ -117,7 +119,9 @@ def _fits_again(crashed: restart.StoreSettings) -> bool:
     return True
 
 
-def _start_launcher(directory: Path, store: restart.StoreSettings, report: int) -> "subprocess.Popen[bytes]":
+def _start_launcher(
+    directory: Path, store: restart.StoreSettings, report: int, *, encrypted: bool
+) -> "subprocess.Popen[bytes]":
     disk = {"disk_dir": store.disk_dir, "disk_size": store.disk_size, "enable_offload": store.ssd_tier_dir is not None}
     environment = daemon_environment()
     if store.ssd_tier_dir is not None:
@@ -129,6 +133,7 @@ def _start_launcher(directory: Path, store: restart.StoreSettings, report: int) 
             "--segment-bytes", str(store.segment_bytes),
             *(["--owners", str(store.owners)] if store.owners else []),
             "--disk", json.dumps(disk),
+            *(["--encrypted"] if encrypted else []),
             "--start-timeout-s", repr(START_TIMEOUT_S),
             "--report", str(report),
         ],

@@ -200,6 +200,8 @@ class SocketServer:
             guest.linger_s = float(request.linger_s) if may_linger else 0.0
             self._was_used |= guest.linger_s > 0
             self._watch(guest)
+            if request.encrypts_disk:
+                self._store.note_encrypted(request.disk_dir)
             if request.disk_dir is not None:
                 self._store.take_disk_tier(
                     os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder

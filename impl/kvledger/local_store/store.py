@@ -38,10 +38,11 @@ from kvledger.tiers.disk.tier import DiskTier
 class Store:
     """The memory and the SSD tier of this process, at the master that `settings` name, or else at a master of its own.
 
-    `directory` is the local store's folder, where it notes its settings.
+    `directory` is the local store's folder, where it notes its settings. `is_disk_encrypted` says that the store's starter
+    encrypts the disk tier of `settings`.
     """
 
-    def __init__(self, settings: Settings, directory: Path | None = None) -> None:
+    def __init__(self, settings: Settings, directory: Path | None = None, *, is_disk_encrypted: bool = False) -> None:
         self._settings = settings
         self._directory = directory
         self.master: subprocess.Popen[bytes] | None = None
@@ -64,6 +65,7 @@ class Store:
         self._disk_dirs: set[str] = set()
         self._disk_dir, self._disk_size = settings.disk_dir, settings.disk_size
         """The disk tier that the local store passes on to engines that have none."""
+        self._encrypted_dirs = {settings.disk_dir} if is_disk_encrypted else set()
         self._sweeps = Sweeps(Faults("store"))
 
     def open_disk(self) -> None:
@@ -143,7 +145,8 @@ class Store:
         settings = restart.StoreSettings(
             segment_bytes=segment_bytes,
             owners=self._settings.store_owners,
-            disk_dir=self._disk_dir,
+            # The next store would not know that this disk tier is encrypted, and would pass it on to every engine.
+            disk_dir=None if self._disk_dir in self._encrypted_dirs else self._disk_dir,
             disk_size=self._disk_size,
             ssd_tier_dir=str(self.disk.root) if self.disk else None,
         )
@@ -158,6 +161,13 @@ class Store:
             threading.Thread(target=migrate, args=(tier,), name="migration", daemon=True).start()
         if is_shared and self.disk is None:
             self._disk_dir, self._disk_size = name, size
+            self.remember_settings(self.owners.segment_bytes)
+
+    def note_encrypted(self, disk_dir: str | None) -> None:
+        """An engine encrypts this disk tier, or else the one that engines inherit."""
+        name = disk_dir or self._disk_dir
+        if name is not None and name not in self._encrypted_dirs:
+            self._encrypted_dirs.add(name)
             self.remember_settings(self.owners.segment_bytes)
 
     def sweep(self, max_age_s: int | None, disk_dir: str | None = None) -> None:
@@ -204,7 +214,8 @@ class Store:
             size = 0 if tier.is_gone else tier.size
             return replace(info, disk=str(tier.root), disk_bytes=size, ssd_tier=True, disk_problem=tier.problem)
         if self._settings.uses_local_store and self._disk_dir is not None:
-            return replace(info, disk=self._disk_dir, disk_bytes=self._disk_size or 0)
+            is_encrypted = self._disk_dir in self._encrypted_dirs
+            return replace(info, disk=self._disk_dir, disk_bytes=self._disk_size or 0, is_disk_encrypted=is_encrypted)
         return info
 
     def _flush(self) -> None:
