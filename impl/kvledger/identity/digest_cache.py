@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvledger.runtime.clock import running_time
+from kvledger.runtime import trust
+from kvledger.runtime.access import Access
+from kvledger.runtime.clock import running_time, wait_running
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.secret_file import read_secrets
@@ -21,7 +23,7 @@ from kvledger.settings.secret_file import read_secrets
 logger = logging.getLogger(__name__)
 
 LOCK_WAIT_S = 600.0
-"""How long a process waits for another that reads the same checkpoint, before it reads itself."""
+"""How long a process or thread waits for another that reads a checkpoint, before it reads itself."""
 
 _KNOWN: dict[tuple["DigestCache", str], str] = {}
 """What this process has found, so that it reads nothing twice even if it cannot write the folder."""
@@ -43,8 +45,9 @@ def state_of_file(path: Path) -> list[int]:
 class DigestCache:
     """A folder with one entry for each set of files.
 
-    The folder may lie on a shared disk, where a forged entry would give an engine the keys of another model. So an
-    engine with a secret signs its entries.
+    A forged entry would give an engine the keys of another model. So the folder and its entries count only if they are
+    trusted as a disk tier is. With `secret_file`, the entries are also signed, so that even those who share the folder
+    cannot forge them. Without it, the signature only shows damage and changed files.
     """
 
     folder: str | None = None
@@ -57,80 +60,121 @@ class DigestCache:
     def digest(self, kind: str, files: Sequence[Path], compute: Callable[[], str]) -> str:
         """The digest of this kind that was kept for the files as they are now, or else `compute()`.
 
-        The ranks of a host wait for the first of them. A folder that cannot be written costs only the keeping.
+        The ranks of a host wait for the first of them. An untrusted or unwritable folder costs only the keeping.
         """
         paths = json.dumps([kind, *(str(file.resolve()) for file in files)])
 
         def look() -> str:
             return json.dumps([paths, *map(state_of_file, files)])
 
-        with _READING:
+        name = hashlib.sha256(f"{paths} {self.secret}".encode()).hexdigest()[:32]
+        with _one_thread():
             state = look()
             if (self, state) in _KNOWN:
                 return _KNOWN[self, state]
-            with self._entry(paths) as entry:
-                digest = self._read(entry, state)
+            with self._folder(name) as folder:
+                digest = None if folder is None else self._read(folder, name, state)
                 if digest is None:
                     digest = compute()
                     if look() != state:
                         return digest
-                    self._write(entry, state, digest)
+                    if folder is not None:
+                        self._write(folder, name, state, digest)
             _KNOWN[self, state] = digest
             return digest
 
     @contextlib.contextmanager
-    def _entry(self, paths: str) -> Iterator[Path | None]:
-        """The file of the entry, which this process holds alone. None if there is no folder."""
-        name = hashlib.sha256(f"{paths} {self.secret}".encode()).hexdigest()[:32]
+    def _folder(self, name: str) -> Iterator[trust.Walk | None]:
+        """The open folder, in which this process holds the entry alone. None if there is no trusted folder."""
         with contextlib.ExitStack() as held:
-            entry: Path | None
+            folder: trust.Walk | None
             try:
-                entry = (Path(self.folder).expanduser() if self.folder else cache_folder()) / f"{name}.digest"
-                held.enter_context(_locked(entry.with_suffix(".lock")))
+                folder = held.enter_context(trust.Walk())
+                _enter(folder, (Path(self.folder).expanduser() if self.folder else cache_folder()).absolute())
+                held.enter_context(_locked(folder, f"{name}.lock"))
             except (OSError, RuntimeError) as error:  # RuntimeError: a user without a home, as in many containers
-                _warn(error)
-                entry = None
-            yield entry
+                self._warn("cannot be kept, so every start reads all weights", error)
+                folder = None
+            yield folder
 
-    def _read(self, entry: Path | None, state: str) -> str | None:
-        if entry is None:
-            return None
+    def _read(self, folder: trust.Walk, name: str, state: str) -> str | None:
         try:
-            digest, signature = entry.read_text(encoding="ascii").split()
+            digest, signature = folder.read(f"{name}.digest").decode("ascii").split()
+        except trust.UntrustedError as error:
+            self._warn("is ignored, so the weights are read again", error)
+            return None
         except (OSError, ValueError):
             return None
         return digest if signature == self._signature(state, digest) else None
 
-    def _write(self, entry: Path | None, state: str, digest: str) -> None:
-        if entry is None:
-            return
+    def _write(self, folder: trust.Walk, name: str, state: str, digest: str) -> None:
+        temporary = f"{name}.{uuid.uuid4().hex}"
         try:
-            temporary = entry.with_suffix(f".{uuid.uuid4().hex}")
-            temporary.write_text(f"{digest} {self._signature(state, digest)}\n", encoding="ascii")
-            temporary.replace(entry)
+            with open(_create(folder, temporary), "w", encoding="ascii") as file:
+                file.write(f"{digest} {self._signature(state, digest)}\n")
+            os.replace(f"{folder.here}/{temporary}", f"{folder.here}/{name}.digest")
         except OSError as error:
-            _warn(error)
+            self._warn("cannot be kept, so every start reads all weights", error)
+            with contextlib.suppress(OSError):
+                os.unlink(f"{folder.here}/{temporary}")
 
     def _signature(self, state: str, digest: str) -> str:
         """Ties the digest to the state of its files."""
         text = f"digest {digest} of {state}"
         return self.secret.hide_text(text) if self.secret else hashlib.sha256(text.encode()).hexdigest()
 
+    def _warn(self, outcome: str, error: Exception) -> None:
+        # The path in an error of the system is that of a descriptor, which tells the user nothing.
+        cause = getattr(error, "strerror", None) or error
+        logger.warning(
+            "kvledger: the weights' digest in %s %s (%s); set digest_dir to a directory that only this user or its group "
+            "can write",
+            self.folder or "$XDG_CACHE_HOME/kvledger or ~/.cache/kvledger",
+            outcome,
+            cause,
+        )
 
-def _warn(error: Exception) -> None:
-    logger.warning(
-        "kvledger: the weights' digest cannot be kept (%s), so every start reads all weights; set digest_dir to a "
-        "directory that this user can write",
-        error,
-    )
+
+def _enter(walk: trust.Walk, folder: Path) -> None:
+    """Go into the folder, and make what is missing of it. Raises OSError, also for an untrusted folder."""
+    existing = next(filter(os.path.lexists, folder.parents), folder)
+    walk.enter(existing)
+    for name in folder.relative_to(existing).parts:
+        Access.of(walk.here).make_folder(f"{walk.here}/{name}")
+        walk.enter_own(name)
+
+
+def _create(folder: trust.Walk, name: str) -> int:
+    """Open a new file that only those who share the folder can use. Raises FileExistsError."""
+    access = Access.of(folder.here)
+    # Without the folder's setgid bit, a new file has its creator's group. So it stays private until it has the folder's.
+    file = Access(owner=access.owner).create(f"{folder.here}/{name}")
+    with contextlib.suppress(OSError):
+        os.fchown(file, -1, access.group)
+        access.restrict(trust.path_of(file), is_folder=False)
+    return file
 
 
 @contextlib.contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Hold `path` alone; after `LOCK_WAIT_S` go on without."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    deadline = running_time() + LOCK_WAIT_S
-    with path.open("a") as lock:
+def _one_thread() -> Iterator[None]:
+    """Hold `_READING`; after `LOCK_WAIT_S` go on without."""
+    with contextlib.ExitStack() as held:
+        if wait_running(lambda left_s: _READING.acquire(timeout=left_s), LOCK_WAIT_S):
+            held.callback(_READING.release)
+        else:
+            logger.warning("kvledger: another thread reads weights for too long; reading these weights beside it")
+        yield
+
+
+@contextlib.contextmanager
+def _locked(folder: trust.Walk, name: str) -> Iterator[None]:
+    """Hold this file of the folder alone; after `LOCK_WAIT_S` go on without."""
+    path, deadline = folder.path / name, running_time() + LOCK_WAIT_S
+    try:
+        file = _create(folder, name)
+    except FileExistsError:
+        file = os.open(f"{folder.here}/{name}", os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+    with open(file, "wb", buffering=0) as lock:
         while True:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

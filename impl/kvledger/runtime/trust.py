@@ -120,6 +120,24 @@ class Walk:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(there))
             fellows = None
 
+    def read(self, name: str) -> bytes:
+        """The content of a file of this directory. Raises UntrustedError if a stranger may have written it."""
+        file = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=self._here)
+        try:
+            facts = os.fstat(file)
+            is_shared = facts.st_gid == Access.of(self.here).group
+            if not stat.S_ISREG(facts.st_mode):
+                cause = "is no regular file"
+            elif not (self.trusts(facts, self.fellows()) or facts.st_uid == self._own_id()):
+                cause = f"belongs to user {facts.st_uid}"
+            elif facts.st_mode & (stat.S_IWOTH if is_shared else stat.S_IWOTH | stat.S_IWGRP):
+                cause = "can be written by other users"
+            else:
+                return Path(path_of(file)).read_bytes()
+        finally:
+            os.close(file)
+        raise UntrustedError(f"{self.path / name} {cause}, so it may be forged")
+
     def _move(self, descriptor: int, path: Path) -> None:
         os.close(self._here)
         self._here, self.path, self.facts = descriptor, path, os.fstat(descriptor)

@@ -1,5 +1,6 @@
 """Digests of weight files: what samples see, and when a whole reading is kept."""
 
+import fcntl
 import functools
 import os
 from pathlib import Path
@@ -178,7 +179,10 @@ def test_waiting_for_another_reader_has_a_bound(file: Path, cache: Path, monkeyp
     monkeypatch.setattr(digest_cache, "LOCK_WAIT_S", 0.0)
     first = after_restart(file)
     (lock,) = cache.glob("*.lock")
-    with digest_cache._locked(lock):
+    with lock.open() as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert after_restart(file) == first
+    with digest_cache._READING:
         assert after_restart(file) == first
 
 
