@@ -111,6 +111,14 @@ def test_a_damaged_plain_object_is_not_made_authentic(store, engines):
     plain.forget_objects()
 
 
+@pytest.mark.parametrize("has_ssd_tier", [False, True])
+def test_the_command_says_that_storage_nodes_keep_their_plain_files(store, monkeypatch, has_ssd_tier):
+    monkeypatch.setattr(
+        "kvledger.cli.leftovers.capacities", lambda _: {"memory": 1} | ({"disk": 1} if has_ssd_tier else {})
+    )
+    assert ("keep the plain files" in adopt(store).output) == has_ssd_tier
+
+
 def test_notes_are_converted_and_other_keys_are_not(empty_store):
     client = client_of(empty_store.master_address)
     (note,) = KEYS.note_keys(Note.FORK, [bytes(32)], "")

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from kvledger.cli import masters
+from kvledger.cli import leftovers, masters
 from kvledger.cli.common import DEFAULT, TransferConfig, console, fail, settings_of, told
 from kvledger.keys import KeySpace, parse_key, tag_in
 from kvledger.local_store.attachment import show_local_store
@@ -81,6 +81,11 @@ def adopt(
     if counts[DAMAGED]:
         console.print(
             f"{counts[DAMAGED]} objects stay unencrypted and unused, because their checksums do not prove them"
+        )
+    if not storage.is_local and leftovers.has_ssd_tier(listing.storage):
+        console.print(
+            "the storage nodes keep the plain files of their SSD tier until these are evicted, and serve them to anybody "
+            "after a restart; to remove them now, stop each node and empty its ssd_tier_dir, which loses all its objects"
         )
     if others := masters.other_tenants(settings, listing.tenants):
         console.print(f"not converted: {others.partition('. Set ')[0]}")

@@ -69,7 +69,8 @@ class Media:
                 self._faults.record(
                     "media not named by content",
                     f"requests with the {item.modality!r:.20} item {name!r:.80} are neither stored nor loaded; {remedy}, "
-                    "or set trust_media_names if a name never stands for two items",
+                    "or, if a name never stands for two items, set trust_media_names and give such engines their own "
+                    "cache_prefix",
                 )
 
     def named_by_content(self, request: "Request") -> bool:

@@ -31,8 +31,8 @@ def private_if_loopback(address: str) -> Iterator[None]:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         except OSError as error:
             logger.warning(
-                "kvledger: other hosts can read and write KV through port %d, which cannot be bound to loopback (%s); "
-                "use Linux 5.7 or later, or close the port with a firewall",
+                "kvledger: port %d cannot be bound to loopback (%s), so other hosts can damage stored KV, and can read "
+                "and forge it unless it is encrypted; use Linux 5.7 or later, or close the port with a firewall",
                 listener.getsockname()[1], error,
             )  # fmt: skip
 

@@ -75,7 +75,7 @@ def say_store_size(storage: Storage, plan: GroupPlan, local_bytes: int | None, d
 
 
 def _describe(storage: Storage) -> str:
-    """Which store this is, where its disk tier is, and whether this engine encrypts."""
+    """Which store this is, where its disk tier is, and what this engine encrypts."""
     store = "local store" if storage.is_local else "Mooncake store"
     disks = []
     if storage.disk_dir:
@@ -83,6 +83,8 @@ def _describe(storage: Storage) -> str:
     if storage.has_ssd_tier:
         disks.append("Mooncake's SSD tier")
     encryption = "encrypted" if storage.settings.secret_file or storage.store_secrets else "not encrypted"
+    if storage.disk_dir and storage.store_secrets and not storage.settings.secret_file:
+        encryption += " except in the disk tier"
     return f"{store} at {without_password(storage.master)}, {' and '.join(disks) or 'no disk tier'}, {encryption}"
 
 

@@ -66,7 +66,8 @@ def check_round_trip(
     context = threads.save.context
     if context.objects.device.type not in ("cpu", "cuda"):
         logger.warning(
-            "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct'",
+            "kvledger rank %d: no self-test on %s; if staged transfers fail there, set transfer_mode to 'direct', "
+            "which stores plain KV, and so with your own master also needs store_secret = 'off'",
             context.objects.rank,
             context.objects.device,
         )

@@ -8,6 +8,8 @@ import pytest
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.mooncake.host import memory
 from kvledger.observe.store_size import say_store_size
+from kvledger.secret import Secret
+from tests.support.secret_files import FIRST
 from tests.support.storage import storage_of
 
 GROUP = Group(index=0, block_size=16, layer_names=("a",))
@@ -63,6 +65,18 @@ def test_each_advised_size_fits_beside_the_engine_and_ends_the_warning(left, cap
 def test_the_line_names_the_store_its_disk_tier_and_its_encryption(values, described):
     storage = replace(storage_of(values), master="127.0.0.1:1")
     assert f"of memory (local store at 127.0.0.1:1, {described})." in say_store_size(storage, PLAN, 151 << 30).text
+
+
+@pytest.mark.parametrize(
+    ("values", "described"),
+    [
+        ({}, "no disk tier, encrypted)"),
+        ({"disk_dir": "/disk"}, "disk tier in /disk, encrypted except in the disk tier)"),
+    ],
+)
+def test_the_stores_secret_is_not_said_to_encrypt_the_disk_tier(values, described):
+    storage = replace(storage_of(values), store_secrets=(Secret(FIRST),))
+    assert described in say_store_size(storage, PLAN, 151 << 30).text
 
 
 def test_a_disk_counts(caplog):

@@ -1,7 +1,7 @@
 """The key of a log's ids. The engines of a store agree on it, and a reader of the logs cannot derive it.
 
-With a secret, the key follows from that secret. Otherwise each engine draws a *seed*, and takes any older seed that it finds.
-So a new engine never changes the key of a running fleet, and engines that disagree converge.
+With `secret_file`, the key follows from that secret. Otherwise, also with `store_secret`, each engine draws a *seed*, and takes
+any older seed that it finds. So a new engine never changes the key of a running fleet, and engines that disagree converge.
 """
 
 import contextlib
