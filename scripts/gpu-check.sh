@@ -3,7 +3,8 @@
 # The machine needs Python with torch, but not vLLM. See docs/guides/verify.md#measure-your-gpu.
 # Usage: scripts/gpu-check.sh [--wheels DIR] [--cpu] [--only PARTS] [--seconds N] [pytest arguments]
 #        scripts/gpu-check.sh --pack DIR [PYTHON_VERSION]
-#   --pack DIR     put everything else into DIR (64 MiB at most); on the other machine: bash DIR/gpu-check.sh
+#   --pack DIR     put everything else into DIR; on the other machine: bash DIR/gpu-check.sh
+#                  (to make DIR smaller, delete the wheels of packages that the other machine has)
 #   --wheels DIR   run this checkout with the packages of that pack, for this run only
 #   --cpu          run without a GPU, with small sizes
 #   --only PARTS   only these parts, separated by commas

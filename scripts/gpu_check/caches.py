@@ -1,8 +1,11 @@
-"""KV caches as vLLM allocates them for a 70B model: one buffer, and a view [blocks, heads, tokens, content] per layer."""
+"""KV caches as vLLM allocates them for Llama 3.1 70B: one buffer, and a view [blocks, heads, tokens, content] per layer."""
 
+import math
 from collections.abc import Sequence
 
 import torch
+
+from bench import simulated_kv
 
 ORDERS = ("LBNHC", "BLHNC")
 """vLLM's names of layouts: Layers, Blocks, Heads, N tokens and Content, outermost first."""
@@ -19,12 +22,14 @@ def finish(device: torch.device) -> None:
 
 
 class Cache:
-    """A cache full of random bytes, of which none is 0. As numbers they are finite, because a save refuses NaN."""
+    """A cache whose bytes are bf16 values that pack as real KV does. With one head, it is that of one rank of eight."""
 
     def __init__(self, device: torch.device, order: str, blocks: int, dtype: str = "bf16", heads: int = 1) -> None:
         sizes = {"L": LAYERS, "B": blocks, "H": heads, "N": TOKENS, "C": CONTENT[device.type] * DTYPES[dtype].itemsize}
-        memory = torch.randint(1, 256, [sizes[letter] for letter in order], dtype=torch.uint8, device=device)
-        memory.bitwise_and_(0xBF).clamp_(min=1)  # without the exponent's highest bit
+        shape = [sizes[letter] for letter in order]
+        period = simulated_kv.memory([simulated_kv.TOKENS * 2 * simulated_kv.HEAD_SIZE], torch.bfloat16)
+        values, size = period.to(device).view(torch.uint8), math.prod(shape)
+        memory = values.repeat(math.ceil(size / len(values)))[:size].view(shape)
         self.device = device
         self.blocks = memory.permute([order.index(letter) for letter in "BLHNC"])
         self.layers = {f"layer{n}": self.blocks[:, n].view(DTYPES[dtype]) for n in range(LAYERS)}

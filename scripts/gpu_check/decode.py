@@ -14,7 +14,7 @@ from kvledger.protocol import Job, Kind
 from scripts.gpu_check.caches import ORDERS, Cache, finish
 from scripts.gpu_check.figures import emit, figure
 from scripts.gpu_check.machine import memory
-from scripts.gpu_check.ranks import Rank, load_job, running_store, store_job, why_not
+from scripts.gpu_check.ranks import SETUPS, Rank, load_job, running_store, store_job, why_not
 
 STEP_S = 0.010
 STEPS = {"cuda": 300, "cpu": 20}
@@ -107,12 +107,18 @@ def measure(device: torch.device, mode: str, orders: Sequence[str] = ORDERS) -> 
     model, blocks = Model(device), 2 * JOB_BLOCKS[device.type]
     caches = {order: Cache(device, order, blocks) for order in orders}
     memory(device, "before the store", mode=mode)
+    cases = [(order, "default") for order in orders]
+    if mode == "staged" and ORDERS[0] in orders:
+        cases += [(ORDERS[0], setup) for setup in SETUPS if setup != "default"]
     with running_store(device) as store:
-        for order, cache in caches.items():
-            facts = {"mode": mode, "layout": order}
+        for order, setup in cases:
+            cache, facts = caches[order], {"mode": mode, "layout": order, "setup": setup}
             torch.cuda.empty_cache()  # forgets the temporary tensors of the previous layout
             memory(device, "before", **facts)
-            with figure("round_trip", **facts) as results, contextlib.closing(Rank(store, cache, mode)) as rank:
+            with (
+                figure("round_trip", **facts) as results,
+                contextlib.closing(Rank(store, cache, mode, setup=setup)) as rank,
+            ):
                 measure_rank(rank, model, facts)
                 wrong = cache.wrong(range(1, blocks, 2), cache.blocks[::2])
                 results.update(wrong_blocks=wrong, status="failed" if wrong else "ok")

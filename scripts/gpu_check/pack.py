@@ -17,15 +17,15 @@ from scripts.gpu_check.unpack import BUILDS, MANIFEST, NATIVE, ROOT
 from scripts.mooncake_release import add_mlx5
 from scripts.selection import OLDEST_MOONCAKE
 
-LIMIT_BYTES = 64 << 20
 TIMEOUT_S = 600
 PINNED = ("pytest", "pytest-timeout")
-UNPINNED = ("iniconfig", "msgspec", "numpy", "packaging", "pluggy", "pygments", "xxhash", "zstandard")
-SOURCES = ("impl/kvledger", "scripts", "tests", "harness")
+FOR_PYTEST = ("iniconfig", "packaging", "pluggy", "pygments")
+FOR_A_RANK = ("cffi", "cryptography", "llvmlite", "msgspec", "numpy", "psutil", "pycparser", "xxhash", "zstandard")
+SOURCES = ("impl/kvledger", "scripts", "tests", "harness", "bench")
 STORE_FILES = re.compile(
     r"\.py$|/METADATA$|LICENSE|\.libs/.|/(store\.so|libasio\.so|libetcd_wrapper\.so|mooncake_master)$"
 )
-"""What the store needs of a Mooncake wheel. The whole wheel for CUDA is larger than a pack may be."""
+"""What the store needs of a Mooncake wheel."""
 UNUSED = re.compile(r"^numpy/.*/tests/|^zstandard/_cffi\.|\.pyi$")
 """Files of the other wheels that a run never reads."""
 NOT_PACKED = re.compile(r"lib(c|m|dl|rt|pthread|resolv|gcc_s|stdc\+\+|cuda|cudart)\.so")
@@ -101,17 +101,14 @@ def link_duplicates(folder: Path) -> None:
 
 
 def deliver(pack: Path, folder: Path) -> int:
-    """Copy the pack into the folder and return its bytes. A pack that is too large leaves the folder as it is."""
-    sizes = {path.name: path.stat().st_size for path in pack.iterdir()}
-    if (total := sum(sizes.values())) > LIMIT_BYTES:
-        sys.exit(f"the pack has {total} bytes, and the limit is {LIMIT_BYTES}; leave something out: {sizes}")
+    """Copy the pack into the folder and return its bytes."""
     if (folder / MANIFEST).exists():
         older = json.loads((folder / MANIFEST).read_bytes())["wheels"]
         for wheel in folder.glob("*.whl"):
             if wheel.name in older:
                 wheel.unlink()
     shutil.copytree(pack, folder, dirs_exist_ok=True)
-    return total
+    return sum(path.stat().st_size for path in pack.iterdir())
 
 
 def main() -> None:
@@ -123,7 +120,7 @@ def main() -> None:
         sys.exit(f"programs are missing: {', '.join(missing)}; pack on Debian or Ubuntu")
     with tempfile.TemporaryDirectory() as work:
         pack = Path(work, "pack")
-        download(pack, options.python, *UNPINNED, *(f"{name}=={pinned(name)}" for name in PINNED))
+        download(pack, options.python, *FOR_PYTEST, *FOR_A_RANK, *(f"{name}=={pinned(name)}" for name in PINNED))
         for wheel in pack.glob("*.whl"):
             remove_unused(wheel)
         add_project(pack)

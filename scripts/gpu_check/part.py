@@ -8,12 +8,13 @@ from typing import Any
 
 import torch
 
-from scripts.gpu_check import copies, decode, fence, machine
+from scripts.gpu_check import copies, decode, fence, machine, transfers
 from scripts.gpu_check.figures import emit
 from scripts.gpu_check.ranks import why_not
 from scripts.gpu_check.run import NO_DEVICE
 
 TESTS = ("tests/real/gpu", "tests/unit/worker/memory/test_layout.py", "tests/integration/test_rank_side.py")
+OPTIONS = ("-q", "--timeout=120", "--continue-on-collection-errors")
 NEEDS_VLLM = "tests/real/gpu/test_connector.py"
 
 
@@ -35,8 +36,13 @@ def run_tests(device: torch.device, arguments: list[str]) -> None:
     choice = ["-k", "not ((cuda or gpu) and direct)"] if why_not("direct", device) else []
     outcomes = Outcomes()
     with contextlib.redirect_stdout(sys.stderr):
-        code = pytest.main(["-q", "--timeout=120", *TESTS, f"--ignore={NEEDS_VLLM}", *choice, *arguments], [outcomes])
+        code = pytest.main([*OPTIONS, *TESTS, f"--ignore={NEEDS_VLLM}", *choice, *arguments], [outcomes])
     emit("tests", "failed" if code else "ok", **outcomes.fields)
+
+
+def measure_copies(device: torch.device) -> None:
+    transfers.measure(device)
+    copies.measure(device)
 
 
 def main(part: str, device_type: str, *for_pytest: str) -> None:
@@ -59,7 +65,7 @@ def main(part: str, device_type: str, *for_pytest: str) -> None:
         "device": lambda: machine.describe(device),
         "decode": lambda: decode.measure(device, "staged"),
         "fence": lambda: fence.check(device, "staged"),
-        "copies": lambda: copies.measure(device),
+        "copies": lambda: measure_copies(device),
         "tests": lambda: run_tests(device, list(for_pytest)),
         "fence-direct": lambda: fence.check(device, "direct"),
         "decode-direct": lambda: decode.measure(device, "direct"),

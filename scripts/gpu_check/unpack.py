@@ -15,7 +15,7 @@ BUILDS = PLAIN, CUDA = "non-cuda", "cuda13"
 
 
 def unpack(pack: Path, work: Path) -> None:
-    """A folder that has only wheels works, too."""
+    """A folder that has only wheels works, too. If a wheel was deleted from a pack, the machine's own package is used."""
     wheels = sorted(pack.glob("*.whl"))
     if not wheels:
         sys.exit(f"--wheels {pack}: the folder has no wheels; fill it with --pack")
@@ -24,7 +24,7 @@ def unpack(pack: Path, work: Path) -> None:
         wanted, here = manifest["python"], "{}.{}".format(*sys.version_info)
         if "".join(wanted.split(".")[:2]) != here.replace(".", ""):  # pip takes 3.12, 3.12.1 and 312
             sys.exit(f"the pack is for Python {wanted}, and this is {here}; set PYTHON, or use --pack DIR {here}")
-        wheels = [pack / name for name in manifest["wheels"]]
+        wheels = [wheel for wheel in wheels if wheel.name in manifest["wheels"]]
         with tarfile.open(pack / NATIVE) as native:
             native.extractall(work, filter="data")
         keep_pythons_libraries(work / "libraries")

@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tarfile
 import venv
 import zipfile
 from pathlib import Path
@@ -14,10 +15,11 @@ from typing import Any
 import pytest
 import torch
 
+from kvledger.mooncake.host.installed import installed_distribution
 from kvledger.mooncake.master_http import list_keys
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.gpudirect import Gpu
-from scripts.gpu_check import copies, decode, fence, pack, ranks, run, unpack
+from scripts.gpu_check import copies, decode, fence, pack, ranks, run, transfers, unpack
 from scripts.gpu_check.caches import ORDERS, Cache
 from scripts.gpu_check.figures import figure
 from tests.support.cuda_driver import Driver
@@ -54,6 +56,35 @@ def test_the_decode_loop_has_the_traffic_that_it_names(monkeypatch, capsys):
     assert [beside for beside, stores, _ in speeds if stores] == ["stores", "both"]
     assert [beside for beside, _, loads in speeds if loads] == ["loads", "both"]
     assert figures(output, "round_trip", "wrong_blocks") == [(0,)]
+
+
+def test_long_transfers_use_shared_memory_and_by_default_pack_and_encrypt(capsys):
+    transfers.measure(CPU)
+    output = capsys.readouterr().out
+    packed = pytest.approx(0.7, abs=0.02)
+    fields = ("setup", "status", "encrypted", "stored_share", "shared_memory_bytes_per_kv_byte")
+    assert figures(output, "transfer_check", *fields) == [
+        ("default", "ok", True, packed, packed),
+        ("unencrypted", "ok", False, packed, packed),
+        ("plain", "ok", False, 1, pytest.approx(1, abs=0.01)),
+    ]
+    assert figures(output, "transfer", "work") == [("save",), ("hit",), ("dma_to_host",), ("dma_to_device",)] * 3
+    assert figures(output, "mooncake", "status") == [("ok",)]
+
+
+def test_a_long_hit_into_the_wrong_blocks_fails_the_check(monkeypatch, capsys):
+    monkeypatch.setattr(transfers, "SETUPS", ["default"])
+    monkeypatch.setattr(transfers, "load_job", lambda blocks, stored: ranks.load_job(blocks[::-1], stored))
+    transfers.measure(CPU)
+    ((status, wrong, checked),) = figures(
+        capsys.readouterr().out, "transfer_check", "status", "wrong_blocks", "checked_blocks"
+    )
+    assert (status, wrong) == ("failed", checked)
+
+
+def test_a_transfer_is_reported_by_its_median_and_its_worst_round():
+    found = transfers.summary([(1.0, 8.0), (4.0, 2.0), (2.0, 4.0)], size=2 * 10**9)
+    assert found == {"gb_s": 1.0, "worst_gb_s": 0.5, "cpu_s_per_gb": 2.0, "worst_cpu_s_per_gb": 4.0}
 
 
 def test_the_traffic_does_not_fill_the_store():
@@ -115,14 +146,16 @@ def test_the_run_goes_on_after_a_part_has_failed(tmp_path):
     assert (ended.returncode, figures(ended.stdout, "summary", "status")) == (1, [("failed",)])
 
 
-def test_a_pack_above_64_mib_is_refused(tmp_path):
-    (made := tmp_path / "made").mkdir()
-    (made / "small").write_bytes(b"x")
-    with open(made / "large", "wb") as file:
-        file.truncate(64 << 20)
-    with pytest.raises(SystemExit):
-        pack.deliver(made, tmp_path / "pack")
-    assert not (tmp_path / "pack").exists()
+def test_a_pack_works_without_a_wheel_that_was_deleted(tmp_path):
+    for name in ("kept", "foreign"):
+        with zipfile.ZipFile(tmp_path / f"{name}.whl", "w") as wheel:
+            wheel.writestr(f"{name}.py", "")
+    (tmp_path / "libraries").mkdir()
+    tarfile.open(tmp_path / unpack.NATIVE, "w").close()
+    manifest = {"python": "{}.{}".format(*sys.version_info), "wheels": ["deleted.whl", "kept.whl"]}
+    (tmp_path / unpack.MANIFEST).write_text(json.dumps(manifest))
+    unpack.unpack(tmp_path, tmp_path)
+    assert [path.name for path in (tmp_path / "site").iterdir()] == ["kept.py"]
 
 
 def test_a_pack_for_another_python_is_refused(tmp_path):
@@ -132,17 +165,31 @@ def test_a_pack_for_another_python_is_refused(tmp_path):
         unpack.unpack(tmp_path, tmp_path)
 
 
+def bare_python(folder: Path, *packages: str) -> Path:
+    """A new environment that has only torch and these packages."""
+    venv.create(folder / "bare", symlinks=True)
+    (site,) = folder.glob("bare/lib/python*/site-packages")
+    for package in map(importlib.metadata.distribution, ("torch", "typing_extensions", "sympy", "mpmath", *packages)):
+        for name in {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}:
+            (site / name).symlink_to(str(package.locate_file(name)))
+    return folder / "bare/bin/python"
+
+
+def test_the_packs_packages_suffice_for_a_default_rank_and_for_importing_the_tests(tmp_path):
+    """Unlike the next test, this one needs no download, and runs on each Python."""
+    python = bare_python(tmp_path, *pack.PINNED, *pack.FOR_PYTEST, *pack.FOR_A_RANK, installed_distribution()[0])
+    ended = script(SCRIPT, "--cpu", "--only=copies,tests", "--collect-only", python=python)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert figures(ended.stdout, "transfer_check", "stored_share")[0][0] < 1, "objects are not packed"
+
+
 @pytest.mark.deep
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="the pack's Mooncake has no wheel for this Python")
 def test_the_pack_runs_where_only_torch_is_installed(tmp_path):
     version = "{}.{}".format(*sys.version_info)
     packed = script(SCRIPT, "--pack", tmp_path / "pack", version)
     assert packed.returncode == 0, packed.stderr
-    venv.create(tmp_path / "bare", symlinks=True)
-    for package in map(importlib.metadata.distribution, ("torch", "typing_extensions", "sympy", "mpmath")):
-        for name in {file.parts[0] for file in package.files or ()} - {"..", "__pycache__"}:
-            (tmp_path / f"bare/lib/python{version}/site-packages" / name).symlink_to(str(package.locate_file(name)))
-    ended = script(tmp_path / "pack/gpu-check.sh", "--cpu", "--only=fence,tests", python=tmp_path / "bare/bin/python")
+    ended = script(tmp_path / "pack/gpu-check.sh", "--cpu", "--only=fence,tests", python=bare_python(tmp_path))
     assert ended.returncode == 0, ended.stdout + ended.stderr
     loaded = {Path(path).parts[-2:] for (paths,) in figures(ended.stdout, "mooncake", "libraries") for path in paths}
     assert loaded == {("libraries", name) for name in ("libcurl.so.4", "libibverbs.so.1", "libnuma.so.1")}

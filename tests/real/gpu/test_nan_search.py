@@ -1,7 +1,14 @@
 """The search for NaN in hidden states that are on a device."""
 
+import importlib.util
+import sys
+from types import SimpleNamespace
+
 import pytest
 import torch
+
+if not importlib.util.find_spec("vllm"):  # a pack has no vLLM, and the search uses neither of these classes
+    sys.modules["vllm.v1.outputs"] = SimpleNamespace(AsyncModelRunnerOutput=object, ModelRunnerOutput=object)
 
 from kvledger.vllm_glue.nan_outputs import Batch, NanSearch
 

@@ -1,51 +1,65 @@
 """A CUDA device and the local store: puts from page-locked shared memory, and loads of several pieces on three lanes."""
 
 import contextlib
-import importlib.util
 import itertools
 import threading
+from dataclasses import replace
 
 import pytest
+import torch
 
-from kvledger.keys import COMPRESSED, ENCRYPTED, KeySpace
+from harness.ranks import BareRank
+from kvledger.keys import COMPRESSED, ENCRYPTED, PACKED
+from kvledger.mooncake.encrypted import encrypted
+from kvledger.mooncake.native import MooncakeClient
 from kvledger.observe.metrics import SHARED_BYTES
 from kvledger.protocol import Result
 from kvledger.secret import Secret
+from kvledger.settings.loading import load_settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.layout import CacheLayout
 from kvledger.worker.memory.one_pass import OnePass
 from kvledger.worker.transfer.load.into_blocks import BlockWriter
 from kvledger.worker.transfer.load.pieces import Pieces
+from scripts.gpu_check.ranks import shared_memory
 from tests.real.gpu import scenarios
 from tests.support.limits import HANG_S
-from tests.support.ranks import LAYERS, SHAPE, make_caches
+from tests.support.ranks import BLOCKS, LAYERS, SHAPE, make_caches
 from tests.support.secret_files import FIRST
 
-pytestmark = pytest.mark.skipif(not importlib.util.find_spec("vllm"), reason="a pack has only the rank side's packages")
+UNENCRYPTED = {"plain": {}, "compressed": {"format": COMPRESSED}}
+WITH_SECRET = {
+    "default": {"format": PACKED, "store_secrets": (Secret(FIRST),)},
+    "secret_file": {"format": ENCRYPTED, "secrets": (Secret(FIRST),)},
+}
+FORMS = UNENCRYPTED | WITH_SECRET
 
 
-@pytest.fixture(params=[{}, {"format": COMPRESSED}], ids=["plain", "compressed"])
-def rank(request, tmp_path, monkeypatch):
-    from tests.integration.test_shared_memory import LocalRank
-
+@pytest.fixture(params=UNENCRYPTED)
+def rank(request, store, keys, monkeypatch):
+    """It is built without vLLM, so that these tests also run from a pack."""
     monkeypatch.setattr(Pieces, "_bounds", lambda _, group: range(len(group.positions) + 1))  # a piece for each object
-    keys, caches = KeySpace(namespace="gpu", **request.param), make_caches("cuda", None, LAYERS, SHAPE)
-    with contextlib.closing(LocalRank(tmp_path, keys=keys, caches=caches)) as made:
+    keys, caches = replace(keys, **FORMS[request.param]), make_caches("cpu", None, LAYERS, SHAPE)
+    dtype = torch.bfloat16 if keys.format == PACKED else torch.float32
+    caches = {name: cache.to(dtype).to("cuda") for name, cache in caches.items()}
+    storage = store.storage(load_settings({"staging_bytes": "1MiB", "max_batch_bytes": "256KiB"}, {}))
+    client = MooncakeClient.connect(storage.client(), segment_bytes=0, buffer_bytes=0, name="test")
+    client = encrypted(client, keys, storage.settings)
+    made = BareRank(storage, keys, client, caches, BLOCKS, shared=shared_memory(store, client), load_threads=3)
+    made.side.meter.on = True
+    with contextlib.closing(made.side):
         yield made
 
 
+@pytest.mark.parametrize("rank", FORMS, indirect=True)
 def test_jobs_wait_for_the_forwards_before_them(rank):
     scenarios.jobs_between_forwards(rank)
     counted = rank.side.meter.take({})
     assert all(counted.get(SHARED_BYTES.series("0", operation)) for operation in ("put", "get")), counted
+    assert (rank.threads.packed_share() < 1) == (rank.keys.format == PACKED)
 
 
-@pytest.mark.parametrize("rank", [{"format": ENCRYPTED, "secrets": (Secret(FIRST),)}], ids=["encrypted"], indirect=True)
-@pytest.mark.parametrize("scenario", [scenarios.jobs_between_forwards, scenarios.copies_beside_the_forward])
-def test_encrypted_jobs_wait_for_earlier_forwards_and_run_beside_the_next(rank, simulated, scenario):
-    scenario(rank)
-
-
+@pytest.mark.parametrize("rank", FORMS, indirect=True)
 def test_copies_run_beside_the_forward(rank, simulated):
     scenarios.copies_beside_the_forward(rank)
 
