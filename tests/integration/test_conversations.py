@@ -331,7 +331,7 @@ def test_notes_are_no_blocks_to_the_commands_and_show_nothing_with_a_secret(flee
     chat = fleet(**RECURRENT, secret_file=write_secrets(tmp_path / "secret", FIRST))
     chat.chat([1, 2, 3], answer=2)
     (space,) = stored.by_namespace(entry.key for entry in chat.folder.entries())[0].values()
-    assert (len(space.keys), space.whole, len(space.notes)) == (6, 6, 2)
+    assert (len(space.keys), space.count_blocks().whole, len(space.notes)) == (6, 6, 2)
     assert set(space.notes) <= set(list_keys(store.metrics_port))
     assert not {parse_key(key).block_hash for key in space.notes} & set(chat.last.names)
 

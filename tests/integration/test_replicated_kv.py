@@ -58,7 +58,8 @@ def test_kvledger_keys_counts_a_block_of_copies_as_whole(engines):
     engine = engines(**HYBRID)
     engine.serve("a", PROMPT, max_tokens=1)
     (space,) = by_namespace(engine.stored_keys())[0].values()
-    assert space.whole == len(space.shards) == 4 + 1  # the blocks of attention, and the last state
+    counts = space.count_blocks()
+    assert counts.whole == counts.blocks == 4 + 1  # the blocks of attention, and the last state
 
 
 def test_without_the_check_a_share_that_is_taken_for_a_copy_gives_wrong_bytes(engines):

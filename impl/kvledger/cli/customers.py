@@ -60,7 +60,7 @@ class Customers:
             if row := rows.get(customer):
                 row.objects += 1
                 row.bytes += sizes.of[name]
-                row.estimated |= name in sizes.estimated
+                row.estimated |= name not in sizes.exact
         return sorted(rows.values(), key=lambda row: (-row.bytes, row.customer))
 
     def gaps(self, *, of_all: bool) -> Iterator[Gap]:

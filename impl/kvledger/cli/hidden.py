@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from kvledger.cli import masters, stored
 from kvledger.errors import KvledgerError
-from kvledger.keys import ENCRYPTED, FORMATS, HIDDEN, KeySpace, parse_key, tag_in, tenant_tag
+from kvledger.keys import ENCRYPTED, FORMATS, HIDDEN, KeySpace, tag_in, tenant_tag
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
@@ -15,6 +15,7 @@ PLAIN = "none"
 """In the place of a fingerprint."""
 MOST_NAMES = 3
 _FINGERPRINT_DIGITS = 16
+_NOT_PLAIN = f"kvl{ENCRYPTED}@", f"kvl{HIDDEN}@"
 
 
 def secret_in(key: str) -> str | None:
@@ -56,7 +57,8 @@ class Objects:
         if secrets:
             from kvledger.cipher import Cipher  # it needs NumPy, which would slow the start of every command
 
-            plain = sorted(filter(_is_plain, keys))
+            runs, _ = stored.runs_of(key for key in keys if not key.startswith(_NOT_PLAIN))
+            plain = [key for run in runs for key in run.keys]
             names = [Cipher(KeySpace(namespace="none", store_secrets=(one,))).names(plain) for one in secrets]
             for copies in (plain, *names[1:]):
                 self._names.update(zip(copies, names[0], strict=True))
@@ -64,14 +66,6 @@ class Objects:
     def by_name(self, keys: Iterable[str]) -> dict[str, str]:
         """One of these keys for each object."""
         return {self._names.get(key, key): key for key in keys}
-
-
-def _is_plain(key: str) -> bool:
-    try:
-        parse_key(key)
-    except ValueError:
-        return False
-    return secret_in(key) == PLAIN
 
 
 def unshared(keys: Iterable[str], settings: Settings, secrets: Sequence[Secret]) -> Iterator[str]:

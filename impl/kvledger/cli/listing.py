@@ -183,14 +183,12 @@ def _described(space: stored.Namespace, copies: _Copies, sizes: Sizes, used_at: 
     files = [in_files[name] for name in space.keys if name in in_files]
     return {
         "namespace": space.name,
-        "ranks": max(map(len, space.ranks.values()), default=0),
-        "blocks": len(space.shards),
-        "whole": space.whole,
+        **space.count_blocks()._asdict(),
         "objects": len(space.keys),
         "files": len(files),
         "secrets": {fingerprint: count for fingerprint, count in secrets.most_common() if fingerprint},
         "bytes": sum(sizes.of[name] for name in space.keys),
-        "estimated": not sizes.estimated.isdisjoint(space.keys),
+        "estimated": not sizes.exact.issuperset(space.keys),
         "last_use": max((used_at.get(key, 0) for key in files), default=0) or None,
     }
 

@@ -24,7 +24,8 @@ class Sizes:
         self._memory, self._in_memory = memory, in_memory
         self.of = dict(of_files)
         """By name. An object without a file is here after `find`."""
-        self.estimated: set[str] = set()
+        self.exact = set(of_files)
+        """The names whose size is no estimate."""
 
     def find(self, *groups: Collection[str]) -> None:
         """Each group of names gets its own sample. An object belongs to the first group that has it."""
@@ -40,7 +41,7 @@ class Sizes:
         for alike in kinds.values():
             told = self._ask(random.sample(alike, min(len(alike), max(LEAST_SAMPLE, round(share * len(alike))))))
             self.of |= dict.fromkeys(alike, round(statistics.fmean(told.values() or [0]))) | told
-            self.estimated.update(name for name in alike if name not in told)
+            self.exact.update(told)
 
     def _ask(self, names: list[str]) -> dict[str, int]:
         if self._memory is None:

@@ -8,11 +8,11 @@ import urllib.parse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvledger import labels
 from kvledger.errors import StoreError
-from kvledger.keys import FORMATS, SEED_GROUP, SIGNAL_GROUP, TEST_GROUP, is_note, parse_key, tag_in, tenant_tag
+from kvledger.keys import FORMATS, SEED_GROUP, SIGNAL_GROUP, TEST_GROUP, Note, ParsedKey, parse_key, tag_in, tenant_tag
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.master_http import join_address, read_page
 from kvledger.mooncake.native import MooncakeClient, escaped
@@ -36,6 +36,25 @@ def connected(settings: ClientSettings, *, segment_bytes: int = 0, buffer_bytes:
         client.close(5.0)
 
 
+class Run(NamedTuple):
+    """Keys that differ only in the block's hash. They share their format, namespace, label, shard and cache group."""
+
+    start: str
+    """The text before the "@" of the hash."""
+    parsed: ParsedKey
+    """The first key."""
+    keys: list[str]
+
+
+class BlockCounts(NamedTuple):
+    """The blocks of a namespace. The fields are those of the JSON of `kvledger keys`."""
+
+    ranks: int
+    blocks: int
+    whole: int
+    """Blocks of which every rank's shard is there, of one engine or another: what can be hit."""
+
+
 @dataclass(slots=True)
 class Namespace:
     """Objects of one namespace and key epoch, as engines share them."""
@@ -44,18 +63,25 @@ class Namespace:
     keys: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """Keys that belong to no block (`scheduler/conversations/notes.py`)."""
-    shards: dict[tuple[int, bytes], Counter[tuple[str, int]]] = field(default_factory=lambda: defaultdict(Counter))
-    """By cache group and block hash: how many shards there are, by the key's beginning and by the writer's number of shards."""
-    ranks: dict[tuple[int, int], set[int]] = field(default_factory=lambda: defaultdict(set))
-    """Shards that are seen at all, by cache group and that number. A group with replicated KV has fewer shards."""
+    runs: list[Run] = field(default_factory=list)
+    """The same `keys`, run by run."""
 
-    @property
-    def whole(self) -> int:
-        """Blocks of which every rank's shard is there, of one engine or another: what can be hit."""
-        return sum(
-            any(count == len(self.ranks[group, of]) for (_, of), count in counts.items())
-            for (group, _), counts in self.shards.items()
-        )
+    def count_blocks(self) -> BlockCounts:
+        # A group with replicated KV has fewer shards, so a block needs only those that are seen at all.
+        ranks: dict[tuple[int, int], set[int]] = defaultdict(set)
+        by_writer: dict[tuple[str, int, int], list[Run]] = defaultdict(list)
+        for run in self.runs:
+            ranks[run.parsed.group, run.parsed.shards].add(run.parsed.shard)
+            by_writer[run.start.rsplit("@", 2)[0], run.parsed.group, run.parsed.shards].append(run)
+        seen: dict[int, set[str]] = defaultdict(set)
+        whole: dict[int, set[str]] = defaultdict(set)
+        for (_, group, of), runs in by_writer.items():
+            shards = Counter(key[len(run.start) :] for run in runs for key in run.keys)
+            needed = len(ranks[group, of])
+            seen[group].update(shards)
+            whole[group].update(block for block, count in shards.items() if count == needed)
+        most_ranks = max(map(len, ranks.values()), default=0)
+        return BlockCounts(most_ranks, sum(map(len, seen.values())), sum(map(len, whole.values())))
 
 
 def tags_read_by(settings: Settings) -> tuple[str, ...]:
@@ -70,29 +96,43 @@ def by_namespace(keys: Iterable[str], tags: Sequence[str] = ("",)) -> tuple[dict
     A named tenant sees the keys with its `tags` as one namespace. The default tenant sees each tenant's own namespaces.
     """
     found: dict[str, Namespace] = {}
-    tag, others = tags[0], 0
-    for key in keys:
-        try:
-            parsed = parse_key(key)
-        except ValueError:  # another program's
-            parsed = None
-        if parsed is None or parsed.group == TEST_GROUP:
-            others += 1
-            continue
+    tag, (runs, others) = tags[0], runs_of(keys)
+    for run in runs:
+        parsed = run.parsed
         if parsed.group in (SEED_GROUP, SIGNAL_GROUP):  # kvledger's, but of no namespace
             continue
-        if tag and tag_in(parsed.namespace) not in tags:
-            others += 1
+        if parsed.group == TEST_GROUP or (tag and tag_in(parsed.namespace) not in tags):
+            others += len(run.keys)
             continue
-        name = "@".join(part for part in (parsed.cache_prefix, parsed.namespace.removesuffix(tag)) if part)
-        space = found.setdefault(name, Namespace(name))
-        if is_note(key):
-            space.notes.append(key)
-            continue
-        space.keys.append(key)
-        space.shards[parsed.group, parsed.block_hash][key.rsplit("@", 3)[0], parsed.shards] += 1
-        space.ranks[parsed.group, parsed.shards].add(parsed.shard)
+        name = "@".join(filter(None, (parsed.cache_prefix, parsed.namespace.removesuffix(tag))))
+        if name not in found:
+            found[name] = Namespace(name)
+        if parsed.group >= min(Note):
+            found[name].notes += run.keys
+        else:
+            found[name].keys += run.keys
+            found[name].runs.append(run)
     return found, others
+
+
+def runs_of(keys: Iterable[str]) -> tuple[list[Run], int]:
+    """kvledger's keys, and the number of other programs' keys. A store has millions of keys, so each run is parsed only once."""
+    by_start: dict[str, list[str]] = defaultdict(list)
+    runs, others = [], 0
+    for key in keys:
+        start, _, block_hash = key.rpartition("@")
+        try:
+            bytes.fromhex(block_hash)
+        except ValueError:
+            others += 1
+        else:
+            by_start[start].append(key)
+    for start, alike in by_start.items():
+        try:
+            runs.append(Run(start, parse_key(alike[0]), alike))
+        except ValueError:
+            others += len(alike)
+    return runs, others
 
 
 def fingerprint_in(namespace: str) -> str:
