@@ -18,40 +18,48 @@ MOST_PLANES = 4096
 
 
 class IntactCheck:
-    """Objects in a row are mostly alike, so the number of planes of the last object is tried first."""
+    """Objects in a row are mostly alike, so the last object's numbers of parts and of planes are tried first."""
 
     def __init__(self) -> None:
-        self._planes = 1
+        self._parts = self._planes = 1
 
     def __call__(self, key: str, stored: Row) -> bool:
         """True for formats 0 and 1, which cannot be checked. False, too, if the heads lie in planes of different sizes."""
         number = FORMATS[key.partition("@")[0]]
         if number not in (CHECKED, COMPRESSED, PACKED):
             return True
-        if self._is_proved(key, stored):
+        # A whole object comes last, because only a search through all numbers of parts shows that an object is not whole.
+        if number == PACKED and (plain := plain_object(stored)) is not None and self._is_proved(key, plain):
             return True
-        if number == PACKED:
-            return (plain := plain_object(stored)) is not None and self._is_proved(key, plain)
-        return number == COMPRESSED and any(self._is_proved(key, row) for row in _decompressed(stored))
+        if number == COMPRESSED and any(self._is_proved(key, row) for row in _decompressed(stored)):
+            return True
+        return self._is_proved(key, stored)
 
     def _is_proved(self, object_key: str, row: Row) -> bool:
         shard, key = parse_key(object_key).shard, _block_key(object_key)
-        for parts in range(1, min(MOST_PARTS, (len(row) - 1) // ENTRY_BYTES) + 1):
+        for parts in _with_first(self._parts, min(MOST_PARTS, (len(row) - 1) // ENTRY_BYTES)):
             checksum = KeyedChecksum(range(shard * parts, (shard + 1) * parts))
             if checksum.without_sums().proves(row, key):
+                self._parts = parts
                 return _has_no_sums(checksum, key, row) or self._has_right_sums(checksum, parts, key, row)
         return False
 
     def _has_right_sums(self, checksum: KeyedChecksum, parts: int, key: str, row: Row) -> bool:
         kv_bytes = len(row) - checksum.trailer_bytes
-        others = range(1, MOST_PLANES + 1 if parts > 1 else 2)
-        for planes in (self._planes, *others):
+        for planes in _with_first(self._planes, MOST_PLANES if parts > 1 else 1):
             if kv_bytes % (planes * parts) == 0 and checksum.of_scattered_heads(
                 partial(_heads_of, planes=planes, parts=parts)
             ).proves(row, key):
                 self._planes = planes
                 return True
         return False
+
+
+def _with_first(likely: int, most: int) -> Iterator[int]:
+    """Each number from 1 to `most`, beginning with the likely one."""
+    if likely <= most:
+        yield likely
+    yield from (number for number in range(1, most + 1) if number != likely)
 
 
 def _block_key(object_key: str) -> str:
