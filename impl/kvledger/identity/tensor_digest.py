@@ -35,7 +35,7 @@ class _Aliases(NamedTuple):
 
     values: torch.Tensor
     headers: dict[int, bytes]
-    """The description of each tensor, by its position among all tensors."""
+    """The description of each tensor, by its `id`. A model has the same tensor under many names."""
 
 
 def digests_of(tensors: Sequence[torch.Tensor], *, as_on_device: bool = False) -> tuple[list[bytes], int]:
@@ -48,18 +48,18 @@ def digests_of(tensors: Sequence[torch.Tensor], *, as_on_device: bool = False) -
     for device, groups in by_device.items():
         digests |= _read_on_host(groups) if device.type == "cpu" and not as_on_device else _read_on_device(groups)
         size += sum(aliases.values.nbytes for aliases in groups)
-    return [digests[position] for position in range(len(digests))], size
+    return [digests[id(tensor)] for tensor in tensors], size
 
 
 def _group(tensors: Sequence[torch.Tensor]) -> list[_Aliases]:
     # A view of only a part of a weight, such as MLA's slices of `kv_b_proj`, is read again. Its digest cannot be derived
     # from that of the whole weight, and leaving it out would change the keys of engines that have updated their weights.
     groups: dict[object, _Aliases] = {}
-    for position, tensor in enumerate(tensors):
+    for tensor in {id(tensor): tensor for tensor in tensors}.values():
         header, values = _in_memory_order(tensor)
         extent = values.nbytes if values.is_contiguous() else (values.itemsize, values.shape, values.stride())
         place = (values.device, values.data_ptr(), extent)
-        groups.setdefault(place, _Aliases(values, {})).headers[position] = header
+        groups.setdefault(place, _Aliases(values, {})).headers[id(tensor)] = header
     return list(groups.values())
 
 
@@ -70,10 +70,10 @@ def _read_on_host(groups: Sequence[_Aliases]) -> dict[int, bytes]:
         for piece in _pieces(values):
             data = _bytes(piece)
             # After `numpy()`, nobody could resize the tensor's storage.
-            memory = memoryview((ctypes.c_char * len(data)).from_address(data.data_ptr()))
+            memory = memoryview((ctypes.c_char * data.nbytes).from_address(data.data_ptr()))
             for running in hashes.values():
                 running.update(memory)
-        digests |= {position: hashes[header].digest() for position, header in headers.items()}
+        digests |= {number: hashes[header].digest() for number, header in headers.items()}
     return digests
 
 
@@ -93,7 +93,7 @@ def _read_on_device(groups: Sequence[_Aliases]) -> dict[int, bytes]:
     digests: dict[int, bytes] = {}
     for aliases, rows in zip(groups, sums.split(counts), strict=True):
         data = rows.numpy().tobytes()
-        digests |= {position: xxhash.xxh3_128_digest(header + data) for position, header in aliases.headers.items()}
+        digests |= {number: xxhash.xxh3_128_digest(header + data) for number, header in aliases.headers.items()}
     return digests
 
 
@@ -130,13 +130,18 @@ def _in_memory_order(tensor: torch.Tensor) -> tuple[bytes, torch.Tensor]:
     """A description and a view of the tensor. Many kernels keep transposed weights, and the view spares their copy."""
     integer = _INTEGERS.get(tensor.itemsize, tensor.dtype)  # torch cannot copy every quantised type
     values = tensor.detach().view(integer).squeeze()
-    order = sorted(range(values.dim()), key=values.stride, reverse=True)
-    return f"{tensor.dtype} {list(tensor.shape)} {order}".encode(), values.permute(order)
+    strides = values.stride()
+    order = sorted(range(len(strides)), key=strides.__getitem__, reverse=True)
+    header = f"{tensor.dtype} {list(tensor.shape)} {order}".encode()
+    return header, values if order == sorted(order) else values.permute(order)
 
 
 def _pieces(values: torch.Tensor) -> Iterator[torch.Tensor]:
     """Views of at most PIECE_BYTES."""
     if not values.numel():
+        return
+    if values.nbytes <= PIECE_BYTES:  # most tensors are small, and splitting one takes longer than reading it
+        yield values
         return
     if values.is_contiguous():
         values = values.view(-1)

@@ -177,3 +177,26 @@ def test_the_random_numbers_of_torch_stay_as_they_are():
     before = torch.get_rng_state()
     on_device([noise(8)])
     assert torch.equal(torch.get_rng_state(), before)
+
+
+def operations_for(tensors):
+    operations = []
+
+    class Counts(TorchDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            operations.append(func.overloadpacket.__name__)
+            return func(*args, **kwargs or {})
+
+    with Counts():
+        on_host(tensors)
+    return operations
+
+
+def test_a_further_name_of_a_tensor_costs_no_operation():
+    """An engine inside a program reads each buffer under two names, twice for each `generate` call."""
+    data = noise(64)
+    assert operations_for([data, data, data]) == operations_for([data])
+
+
+def test_a_small_dense_tensor_is_neither_permuted_nor_split():
+    assert {"permute", "split"}.isdisjoint(operations_for([noise(64).view(8, 8), noise(1)[0]]))
