@@ -14,6 +14,7 @@ from kvledger.cli.selections import Customer
 from kvledger.cli.verify.stopping import NotChecked
 from kvledger.cli.verify.store import Store
 from kvledger.errors import KvledgerError
+from kvledger.local_store import store as local_store
 from kvledger.mooncake import native, native_setup
 from kvledger.mooncake.host import addresses
 from kvledger.observe.store_size import say_store_size
@@ -70,6 +71,11 @@ def forgets_gap(storage: Storage, _: pytest.MonkeyPatch) -> object:
     return outcome
 
 
+def storage_node(storage: Storage, patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(local_store, "Owners", Mock())
+    return local_store.Store(storage.settings).address
+
+
 def no_route(storage: Storage, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(addresses, "_source", lambda *_: None)
     addresses.own_address(storage.client(), gives_memory=True)
@@ -101,6 +107,7 @@ PLACES: dict[str, Place] = {
     "a rank with a local store": lambda storage, _: check_one_store(
         ranks(storage.master), [ranks(None, is_local=True)]
     ),
+    "a storage node": storage_node,
     "doctor": doctors_finding,
     "forget": forgets_gap,
     "verify": lambda storage, _: Store(storage, guarded=True).describe(),

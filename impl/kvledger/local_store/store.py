@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from kvledger.errors import ConfigError, StoreError
+from kvledger.errors import ConfigError, StoreError, without_password
 from kvledger.expiry.sweep import Sweeps
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
@@ -56,7 +56,7 @@ class Store:
             storage = Storage(settings=settings, master=f"{LOOPBACK}:{rpc_port}", hostname=LOOPBACK)
         else:
             storage = Storage.at_master(settings)
-        self.address = str(storage.master)
+        self.address = without_password(storage.master)  # a storage node only shows it
         # A network card moves the bytes without the processor, and needs memory that Mooncake has registered itself.
         self.shares_memory = settings.shared_memory and settings.protocol == "tcp"
         self.owners = Owners(storage.client(), shared=self.shares_memory)
