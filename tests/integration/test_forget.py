@@ -1,7 +1,9 @@
 """`kvledger forget --cache-salt` beside running engines, on a real store with a disk tier."""
 
 import contextlib
+import json
 import logging
+import os
 from functools import partial
 from unittest import mock
 
@@ -82,6 +84,28 @@ def test_a_customer_leaves_every_tier_and_namespace_and_the_others_keep_all(loca
     assert (in_memory(local), in_files(folder)) == others
     assert not [key for key in list_keys(local.metrics_port) if "forget" in key], "the signals are gone, too"
     assert [stored_tokens(engines[1], salt) for salt in (LEAVES, STAYS, None)] == [0, WHOLE, WHOLE]
+
+
+@pytest.mark.parametrize("end", [b"", b"\n", b"\r\n"])
+def test_a_salt_on_standard_input_names_the_same_customer(local, start, folder, end):
+    salt, engine = " \udcff ü", start()
+    serve(engine, salt), serve(engine, "-")
+    line = os.fsencode(salt) + end
+
+    listed = kvledger("keys", "--json", "--cache-salt", "-", "--cache-salt", STAYS, stdin=line)
+    rows = json.loads(listed.stdout)["customers"]
+    assert [(row["cache_salt"], row["objects"]) for row in rows] == [(salt, 5), (STAYS, 0)]
+
+    assert kvledger("forget", "--cache-salt", "-", stdin=line).exit_code == 0
+    assert [stored_tokens(engine, one) for one in (salt, "-")] == [0, WHOLE]
+
+
+@pytest.mark.parametrize("command", ["keys", "forget"])
+@pytest.mark.parametrize("given", [b"", b"\n", b"alice\nbob\n"])
+def test_standard_input_must_have_exactly_one_salt(local, command, given):
+    """A list of salts would pass for one unknown customer, and `forget` would succeed."""
+    done = kvledger(command, "--cache-salt", "-", stdin=given)
+    assert (done.exit_code, "standard input" in done.output, "alice" in done.output) == (2, True, False)
 
 
 def test_no_label_in_memory_can_be_tested_against_a_guessed_salt(local, start, folder, tmp_path):

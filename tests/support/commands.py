@@ -5,5 +5,5 @@ from typer.testing import CliRunner, Result
 from kvledger.cli.app import app
 
 
-def kvledger(*arguments: object, **variables: str) -> Result:
-    return CliRunner().invoke(app, list(map(str, arguments)), env=variables)
+def kvledger(*arguments: object, stdin: bytes | None = None, **variables: str) -> Result:
+    return CliRunner().invoke(app, list(map(str, arguments)), input=stdin, env=variables)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import sys
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any, NoReturn, TypeVar
 
@@ -81,6 +82,17 @@ def told() -> Iterator[None]:
         yield
     except KvledgerError as error:
         fail(error)
+
+
+def salt_of(given: str) -> str:
+    """The salt that `--cache-salt` stands for. Other users can read a command line, so "-" is standard input."""
+    if given != "-":
+        return given
+    lines = [line for line in sys.stdin.buffer.read().splitlines() if line]
+    if len(lines) != 1:
+        remedy = f"'-' reads one salt, and standard input has {len(lines)} lines; give it exactly one"
+        raise typer.BadParameter(remedy, param_hint="--cache-salt")
+    return os.fsdecode(lines[0])  # as Python decodes an argument
 
 
 def settings_of(transfer_config: str) -> Settings:

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from kvledger.cli import leftovers, masters, stored, stored_files
-from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, settings_of, told
+from kvledger.cli.common import DEFAULT, TransferConfig, console, error_console, salt_of, settings_of, told
 from kvledger.cli.place_options import DiskDir, MasterHttp, OldMasterHttp, SsdTierDir, named_directories
 from kvledger.cli.selections import Customer, Expired
 from kvledger.errors import StoreError, without_password
@@ -42,7 +42,12 @@ WITHOUT_DEADLINE = "not reached: objects that were stored without max_age_s; `kv
 
 def forget(
     cache_salt: Annotated[
-        str | None, typer.Option(metavar="SALT", help="Remove the KV of the requests with this cache_salt.")
+        str | None,
+        typer.Option(
+            metavar="SALT",
+            help="Remove the KV of the requests with this cache_salt. Give - to read it from standard input, "
+            "where other users cannot see it.",
+        ),
     ] = None,
     expired: Annotated[bool, typer.Option("--expired", help="Remove the KV that is older than its max_age_s.")] = False,
     kv_transfer_config: TransferConfig = DEFAULT,
@@ -71,7 +76,13 @@ def forget(
         )
     with told():
         directories = named_directories(disk_dir, ssd_tier_dir)
-        remove(cache_salt, settings_of(kv_transfer_config), directories, master_http, old_master_http)
+        remove(
+            cache_salt and salt_of(cache_salt),
+            settings_of(kv_transfer_config),
+            directories,
+            master_http,
+            old_master_http,
+        )
 
 
 @dataclasses.dataclass

@@ -13,7 +13,7 @@ import typer
 from rich.table import Table
 
 from kvledger.cli import customers, hidden, masters, stored, stored_files, unlisted
-from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, settings_of, told, wide_console
+from kvledger.cli.common import DEFAULT, AsJson, TransferConfig, console, salt_of, settings_of, told, wide_console
 from kvledger.cli.object_sizes import Sizes
 from kvledger.cli.place_options import DiskDir, MasterHttp, SsdTierDir, named_directories
 from kvledger.cli.units import duration
@@ -39,7 +39,11 @@ def keys(
     ] = False,
     cache_salt: Annotated[
         list[str] | None,
-        typer.Option(metavar="SALT", help="Also show what the customer with this salt has stored. Can be repeated."),
+        typer.Option(
+            metavar="SALT",
+            help="Also show what the customer with this salt has stored. Give - to read it from standard input, "
+            "where other users cannot see it. Can be repeated.",
+        ),
     ] = None,
     disk_dir: DiskDir = None,
     ssd_tier_dir: SsdTierDir = None,
@@ -58,6 +62,7 @@ def keys(
     lacks a tenant's objects, the old store of an upgrade, or the secret that --cache-salt needs. It is 2 for an invalid argument,
     or if there is neither a store nor a disk tier.
     """
+    salts = list(map(salt_of, cache_salt or []))
     failures: list[StoreError] = []
     with told(), contextlib.ExitStack() as stack:
         settings = settings_of(kv_transfer_config)
@@ -78,9 +83,9 @@ def keys(
         names = [name for space in spaces for name in space.keys]
         sizes = Sizes(memory, copies.in_memory, {name: files.sizes[key] for name, key in copies.in_files.items()})
         of_customers = None
-        if by_customer or cache_salt:
+        if by_customer or salts:
             digest_of = {name: copies.customer_in(name) for name in names}
-            known = customers.Customers(copies.count_customers(names), cache_salt or [], secrets)
+            known = customers.Customers(copies.count_customers(names), salts, secrets)
             # With a sample of their own, the named customers usually get exact sizes.
             sizes.find([name for name in names if known.of(digest_of[name]) in known.salts], names)
             of_customers = known.rows(digest_of, sizes, of_all=by_customer)
