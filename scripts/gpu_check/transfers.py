@@ -78,7 +78,7 @@ def measure_rank(store: LocalStore, rank: Rank, dma: Dma, setup: str) -> dict[st
         finish(cache.device)
         save = store_job(sources)
         hit = load_job(targets, save)
-        works = {
+        works: dict[str, Callable[[], object]] = {
             "save": partial(rank.run, save),
             "hit": partial(rank.run, hit),
             "dma_to_host": dma.to_host,
@@ -89,7 +89,7 @@ def measure_rank(store: LocalStore, rank: Rank, dma: Dma, setup: str) -> dict[st
         wrong += cache.wrong(targets, cache.blocks[::2])
         rank.remove_stored([save])
     for name, times in samples.items():
-        emit("transfer", setup=setup, work=name, bytes=size, rounds=rounds, **summary(times[WARM_UPS:], size))
+        emit("transfer", "ok", setup=setup, work=name, bytes=size, rounds=rounds, **summary(times[WARM_UPS:], size))
     return {
         "shared_memory_bytes_per_kv_byte": rank.take_shared_bytes() / (2 * size * (WARM_UPS + rounds)),
         "checked_blocks": len(targets) * (WARM_UPS + rounds),
