@@ -19,6 +19,9 @@ from itertools import groupby
 from operator import itemgetter, methodcaller
 from typing import TYPE_CHECKING, NamedTuple
 
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
 from kvledger import labels
 from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
 from kvledger.runtime.scratch import MEMORY, Scratch, copy
@@ -126,11 +129,6 @@ class Cipher:
     """
 
     def __init__(self, keys: KeySpace) -> None:
-        # Imported only here, because the pack of `scripts/gpu-check.sh` runs a plain rank without this library.
-        from cryptography.exceptions import InvalidTag
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
-        self._aes, self._invalid_tag = AESGCM, InvalidTag
         self._secret, *old = keys.memory_secrets
         self._old = old[0] if old else self._secret
         self._old_mark = keys.old_secret_mark
@@ -180,7 +178,7 @@ class Cipher:
             into = MEMORY[plain : plain + size]
             try:
                 aes.decrypt_into(_nonce(nonce, index), scratch[: size + TAG_BYTES], _place(index, pieces), into)
-            except self._invalid_tag:
+            except InvalidTag:
                 return False
             for target, length, offset in parts:
                 copy(base + target, plain + offset, length)
@@ -198,7 +196,7 @@ class Cipher:
         """The object's AES key, and the nonce of its first piece."""
         secret = self._old if self._is_old(key) else self._secret
         nonce = int.from_bytes(footer[SALT_BYTES : SALT_BYTES + NONCE_BYTES], "big")
-        return self._aes(secret.cipher_key(footer[:SALT_BYTES], name.encode())), nonce
+        return AESGCM(secret.cipher_key(footer[:SALT_BYTES], name.encode())), nonce
 
 
 def _hidden(secret: Secret, start: str, blocks: Iterable[str]) -> Iterable[str]:

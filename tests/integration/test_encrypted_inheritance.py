@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+from kvledger.cli.stored_files import inherited_disk_dir
 from kvledger.local_store.attachment import show_local_store
 from kvledger.local_store.launch import launched_daemon
 from kvledger.settings.loading import load_settings
@@ -77,3 +78,9 @@ def test_a_crash_of_the_store_does_not_pass_an_encrypted_disk_tier_on(start_stor
     os.kill(store.info.pid, signal.SIGKILL)
     assert store.wait_ended(HANG_S)
     assert disk_dir_of(start_store()) is None
+
+
+def test_the_doctor_examines_only_a_disk_tier_that_the_engine_would_inherit(start_store, disk, secret):
+    start_store(**disk, **secret)
+    found = [inherited_disk_dir(load_settings(values, os.environ)) for values in ({}, secret)]
+    assert found == [None, disk["disk_dir"]]

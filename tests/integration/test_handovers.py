@@ -66,7 +66,9 @@ def test_save_decode_cache_trusts_a_handover():
 def test_an_answer_whose_window_began_in_no_block_is_never_saved(tail):
     """vLLM's bug T37 needs a prompt of 19 tokens here: the last token's window begins one position before a block."""
     shape, is_edge = Shape(windows=(None, 8), num_blocks=30), tail == 3
-    wrong_read = pytest.raises(Violation, match="computes on wrong KV in block 0") if is_edge else contextlib.nullcontext()
+    wrong_read = (
+        pytest.raises(Violation, match="computes on wrong KV in block 0") if is_edge else contextlib.nullcontext()
+    )
     with wrong_read, driving(with_decoder(save_decode_cache=True), shape) as pair:
         ask(pair, "a", "abcd", tail)
         assert bool(pair.world.objects) != is_edge, "wrong KV is saved, or right KV is not"

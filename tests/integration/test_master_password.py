@@ -94,6 +94,7 @@ def ranks(master: str | None, *, is_local: bool = False) -> Joined:
 PLACES: dict[str, Place] = {
     "a refused address": lambda storage, _: storage_of({"master_server_address": f"{storage.master} to new:1"}),
     "a refused setting": lambda storage, _: str(storage.settings.refusal("master_server_address", "remove it")),
+    "the list of settings": lambda storage, _: storage.settings._shown("master_server_address"),
     "broken JSON": lambda storage, _: read_config(f'{{"master_server_address": "{storage.master}"'),
     "a failed set-up": lambda storage, _: kvledger("doctor", "--storage-node", MOONCAKE_MASTER=storage.master).output,
     "no leader": lambda storage, patch: joined(storage, patch, health=2),

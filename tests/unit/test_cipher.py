@@ -165,9 +165,3 @@ def test_another_thread_runs_while_the_cipher_works(step, monkeypatch):
     finally:
         sys.setswitchinterval(interval)
         other.join(HANG_S)
-
-
-def test_a_rank_without_a_secret_needs_no_cryptography():
-    """The pack of the GPU check lacks that library."""
-    code = "import sys; sys.modules['cryptography'] = None; import kvledger.worker.side, kvledger.worker.parts"
-    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)

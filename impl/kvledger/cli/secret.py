@@ -124,7 +124,7 @@ def retire(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> N
 def show(file: File = None, kv_transfer_config: TransferConfig = DEFAULT) -> None:
     """Check a secret and print its fingerprints.
 
-    The exit code is 1 if an engine would reject the file, and 2 for an invalid argument.
+    The exit code is 1 if the file has no good secret, and 2 for an invalid argument.
     """
     with _opened(file, kv_transfer_config, to_change=False) as kept:
         _say(kept.file, kept.materials, kept.rest_of_rotation if len(kept.materials) > 1 else "")

@@ -84,9 +84,9 @@ def local_store_disk_dirs(settings: Settings) -> list[Path]:
 
 
 def inherited_disk_dir(settings: Settings) -> str | None:
-    """The disk tier that engines without a `disk_dir` inherit, also from a store that has crashed."""
+    """The disk tier that an engine with these settings and no `disk_dir` inherits, also from a store that has crashed."""
     if (info := show_local_store(settings)) is not None:
-        return info.disk if info.disk and not info.ssd_tier else None
+        return info.disk_tier_for(settings)
     crashed = restart.recall(store_directory(settings))
     return crashed.disk_dir if crashed else None
 

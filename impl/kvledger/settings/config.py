@@ -5,12 +5,11 @@ in vLLM's in-tree Mooncake store connector, and so do KiB, MiB, GiB, TiB.
 """
 
 import dataclasses
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from kvledger.errors import ConfigError
+from kvledger.errors import ConfigError, without_password
 from kvledger.settings import config_values
 from kvledger.settings.declaration import Declaration, Group, Hits, SkippedUnless, declarations_of, setting
 from kvledger.settings.secret_text import shown_path
@@ -25,7 +24,6 @@ SECRET_SETTINGS = ("store_secret", "secret_file")
 PROTOCOLS: tuple[str, ...] = ("tcp", "rdma", "efa", "nvlink", "nvlink_intra", "barex", "ascend", "ub", "ubshmem")
 PROTOCOLS += ("hip", "musa", "maca", "cxl", "cxi", "nvmeof", "sunrise_link")
 
-_PASSWORD = re.compile(r"(?<=://)[^/@\s]*(?=@)")
 
 _MIB = 1024**2
 _GIB = 1024**3
@@ -137,7 +135,8 @@ class Settings:
         True,
         config_values.flag,
         "If the engine has no `disk_dir`, lets it use the disk tier of whichever engine or `kvledger store` started "
-        "its local store. Turn it off for an engine whose KV must not be written to that disk.",
+        "its local store, unless only that one has `secret_file`. Turn it off for an engine whose KV "
+        "must not be written to that disk.",
         group=Group.STORAGE,
         hits=Hits.KEPT,
     )
@@ -295,7 +294,7 @@ class Settings:
         None,
         config_values.optional(config_values.folder),
         "The directory in which kvledger keeps the digests of checkpoints, so that a restart does not read them again. "
-        "The default is `$XDG_CACHE_HOME/kvledger`, or else `~/.cache/kvledger`.",
+        "The default is `$XDG_CACHE_HOME/kvledger`, or else `~/.cache/kvledger`. It must be trusted, like `disk_dir`.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -303,7 +302,7 @@ class Settings:
         False,
         config_values.flag,
         "Lets requests use the store even if the client has identified their media by `uuid`. Turn it on only if a "
-        "`uuid` never refers to two different items.",
+        "`uuid` never refers to two different items, and give such engines their own `cache_prefix`.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )
@@ -798,7 +797,7 @@ class Settings:
         value = getattr(self, name)
         if name in SECRET_SETTINGS and value not in (None, config_values.AUTO, config_values.OFF):
             return f"{name} = {shown_path(value)!r}"
-        return f"{name} = {_PASSWORD.sub('…', repr(value))}"
+        return f"{name} = {without_password(repr(value))}"
 
 
 SPECS: Mapping[str, Declaration] = declarations_of(Settings)

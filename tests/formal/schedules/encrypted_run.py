@@ -5,7 +5,6 @@ import functools
 from unittest import mock
 
 import numpy as np
-from cryptography.hazmat.primitives.ciphers import aead
 
 from kvledger import cipher
 from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED
@@ -84,7 +83,7 @@ class EncryptedRun(Run):
             encrypted, LEAST_BUFFER_BYTES=PLACE_BYTES, CALL_BYTES=self.rng.choice([2, 16]) * PLACE_BYTES
         )
         yield mock.patch.object(encrypted_memory, "FILE_BYTES", 0)
-        yield mock.patch.object(aead, "AESGCM", functools.partial(WatchedAes, self, aead.AESGCM))
+        yield mock.patch.object(cipher, "AESGCM", functools.partial(WatchedAes, self, cipher.AESGCM))
         yield around(cipher.Cipher, "decrypt", self._decrypt)
         yield around(encrypted.EncryptedClient, "get", self._get)
         yield around(encrypted.Transit, "put", self._put)
