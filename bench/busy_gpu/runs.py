@@ -21,7 +21,7 @@ What is simulated:
   launched before it have ended. Requests arrive and ranks are polled during a step, and results leave with the step's
   output. A launch takes no time, although a real launch can block.
 - Bytes. Blocks have 512 tokens. Objects, staging memory and the limits of batches are shrunk 2,560 times. Each of
-  kvledger's load threads sleeps for a copy at 10 GB/s, and for PCIe at 50 GB/s. Its puts into memory take no simulated
+  kvledger's load threads sleeps for its passes at 5 GB/s, and for PCIe at 50 GB/s. Its puts into memory take no simulated
   time, and in most parts neither do its saves.
 - The other connectors. Both load at 50 GB/s, as with RDMA or DMA. As in vLLM, the in-tree connector's loads wait for no
   step, and offloading's copies wait for all launched steps. The stand-in for offloading moves no bytes.

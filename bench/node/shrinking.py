@@ -16,8 +16,8 @@ from kvledger.worker.memory.layout import CacheLayout
 
 SIZES = {"DEVICE_BYTES", "PIECE_BYTES", "BATCH_BYTES", "COPY_BYTES", "BYTES_AT_ONCE"}
 """Constants of a rank."""
-BYTE_S = 1 / 7e9 + 1 / PCIE_BYTES_PER_S
-"""A loading thread copies and decrypts 7 GB/s on a fast core of its own, and then the bytes cross PCIe."""
+BYTE_S = 1 / 5e9 + 1 / PCIE_BYTES_PER_S
+"""A loading thread decrypts and unpacks 5 GB/s, as in the passes of `compression` on a Zen 5. Then the bytes cross PCIe."""
 
 
 def shrink(stack: ExitStack, factor: int, padding: float = 1.0) -> None:
