@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from itertools import groupby
 from operator import itemgetter, methodcaller
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -26,9 +26,6 @@ from kvledger import labels
 from kvledger.keys import ENCRYPTED, HIDDEN, KeySpace
 from kvledger.runtime.scratch import MEMORY, Scratch, copy
 from kvledger.secret import Secret
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 SALT_BYTES, NONCE_BYTES, TAG_BYTES = 20, 12, 16
 ENCRYPTION_BYTES = SALT_BYTES + NONCE_BYTES + TAG_BYTES
@@ -192,7 +189,7 @@ class Cipher:
     def _is_old(self, key: str) -> bool:
         return bool(self._old_mark) and self._old_mark in key
 
-    def _start(self, key: str, name: str, footer: bytes) -> tuple["AESGCM", int]:
+    def _start(self, key: str, name: str, footer: bytes) -> tuple[AESGCM, int]:
         """The object's AES key, and the nonce of its first piece."""
         secret = self._old if self._is_old(key) else self._secret
         nonce = int.from_bytes(footer[SALT_BYTES : SALT_BYTES + NONCE_BYTES], "big")
