@@ -12,15 +12,14 @@ ROW_BYTES = 4 << 20
 
 
 def seconds(paths: Sequence[Path]) -> float:
-    """The time to read these files, which have one size."""
-    size = paths[0].stat().st_size
-    whole_pages = size + -size % mmap.PAGESIZE
-    rows = [_new_row()[:whole_pages] for _ in range(THREADS)]
+    """The time to read these files."""
+    sizes = {path: path.stat().st_size for path in paths}
+    rows = [_new_row() for _ in range(THREADS)]
 
     def read(thread: int) -> None:
         for path in paths[thread::THREADS]:
-            file = os.open(path, os.O_RDONLY | os.O_DIRECT)
-            done = os.preadv(file, [rows[thread]], 0)
+            file, size = os.open(path, os.O_RDONLY | os.O_DIRECT), sizes[path]
+            done = os.preadv(file, [rows[thread][: size + -size % mmap.PAGESIZE]], 0)
             os.close(file)
             if done != size:
                 raise RuntimeError(f"read {done} bytes of {path}, and not {size}")

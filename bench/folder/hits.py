@@ -5,8 +5,8 @@ first tokens. The CPU time and the reads also include the objects' way back into
 that were read, in whole pages. kvledger has `decline_slow_loads: false`, because a declined hit has no speed.
 
 In turns with the hits, four bare threads read kvledger's files with `O_DIRECT` into huge pages. These threads check and
-copy nothing. The disk is `TMPDIR`, which needs 6 GiB, and must be local and not a tmpfs. The host of a virtual machine
-may cache the disk, so the files are read once before each measurement.
+copy nothing. All speeds count the KV before it is packed. The disk is `TMPDIR`, which needs 6 GiB, and must be local
+and not a tmpfs. The host of a virtual machine may cache the disk, so the files are read once before each measurement.
 """
 
 import contextlib
@@ -128,7 +128,7 @@ def _hit(side: str, site: transfer.Site, stored: Stored) -> Hit:
     seconds = site.engine.computed_at - begin
     site.engine.await_files()
     cpu_s = transfer.cpu_seconds(pids) - cpu_before
-    reads = (_read_bytes(pids) - bytes_before) / transfer.ROUND_BYTES
+    reads = (_read_bytes(pids) - bytes_before) / sum(file.stat().st_size for file in stored.files)
     if reads < 1:
         raise RuntimeError(f"{side} read only {reads:.0%} of a hit from a disk; TMPDIR must be on a local disk")
     return Hit(GIGABYTES / seconds, cpu_s / GIGABYTES, reads)
