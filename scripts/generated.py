@@ -16,6 +16,8 @@ from pathlib import Path
 from statistics import mean
 from typing import Any, NamedTuple
 
+import numpy
+
 from kvledger.observe import under_ray
 from kvledger.observe.metrics import INFO, METRICS, Type
 from kvledger.protocol import LOAD_LIFE, RANK_LIFE, Life, Load
@@ -93,7 +95,6 @@ def ray_rules() -> str:
 REPLAY_COLUMNS = ("in-tree, memory", "kvledger, memory", "kvledger, write-back")
 REPLAYS = (
     ("coding agents, random routing", "replay", "kimi-k3"),
-    ("coding agents, sticky routing", "sessions/replay", "kimi-k3"),
     ("chats, random routing", "chats/replay", "kimi-k3"),
     ("coding agents, random routing", "replay", "llama"),
     ("coding agents, sticky routing", "sessions/replay", "llama"),
@@ -193,6 +194,20 @@ def hit_rates(curve: dict[str, Any]) -> list[list[float]]:
     return [[100 - computed for computed in row] for row in zip(*columns, strict=True)]
 
 
+def memory_factors(curve: dict[str, Any]) -> list[float]:
+    """For each size, how many times as large the in-tree connector's store must be for kvledger's hit rate.
+
+    That size is interpolated between two measured ones, which flatters kvledger unless they are close. A hit rate that the
+    in-tree connector never reaches gives no figure.
+    """
+    in_tree, kvledger, _ = zip(*hit_rates(curve), strict=True)
+    return [
+        float(numpy.interp(rate, in_tree, curve["x"])) / size
+        for size, rate in zip(curve["x"], kvledger, strict=True)
+        if in_tree[0] <= rate < in_tree[-1]
+    ]
+
+
 def model_of(curve: dict[str, Any]) -> str:
     return str(curve["x_name"]).partition(":")[0]
 
@@ -233,38 +248,31 @@ def fleets_summary() -> str:
     )
 
 
-def lead_over_in_tree(model: str) -> str:
-    """kvledger's smallest and largest lead in points of the hit rate, over all sizes, with coding agents and random routing."""
-    leads = [kvledger - in_tree for in_tree, kvledger, _ in hit_rates(published("curves", model, "replay"))]
-    lowest, highest = (f"{lead:+}" if lead else "0" for lead in (round(min(leads)), round(max(leads))))
-    return f"{lowest} to {highest} points"
-
-
 def gains() -> str:
-    """The README's headline figures."""
-    idle = published("measures", "first token of a store hit, 8,192 tokens, TP 1")
-    runs = (run_of("", "serving"), run_of("busy_gpu/memory"), run_of("replay"))
-    busy = runs[1]["rows"][_MEAN_HIT]
-    saved = 1 - busy["kvledger"]["typical"] / busy["in-tree"]["typical"]
-    releases = " and ".join(sorted({release_of(run) for run in runs}))
+    """The README's headline figures, for a model with full attention and the middle size of its store."""
+    agents, chats = (published("curves", "llama", folder) for folder in ("replay", "chats/replay"))
+    rates = hit_rates(agents)
+    (in_tree, kvledger, _), size = rates[len(rates) // 2], agents["x"][len(rates) // 2]
+    of_largest, of_chats = (ours - theirs for theirs, ours, _ in (rates[-1], hit_rates(chats)[-1]))
     return (
-        f"Measured with kvledger {releases}:\n\n"
-        "- **Time to first token (TTFT):** for an 8,192-token prompt on [a small CPU model](bench/results/result.md#real-engines), "
-        f"{idle['kvledger']:,.0f} ms with a hit instead of {idle['raw'] / 1000:.1f} s without.\n"
-        f"- **Under load (simulated GPU):** hits have [{saved:.0%} lower mean TTFT]"
-        "(docs/reference/comparison.md#time-to-first-token) than with vLLM's in-tree Mooncake connector.\n"
-        "- **Hit rate of coding agents (simulated models):** "
-        f"[{lead_over_in_tree('kimi-k3')}](docs/reference/comparison.md#hit-rate) against that connector with Kimi K3, "
-        f"and {lead_over_in_tree('llama')} with Llama.\n"
+        f"kvledger {release_of(run_of('replay'))} [packs KV without loss](docs/guides/storage.md#packing). In "
+        f"[a replay of coding agents](docs/reference/comparison.md#hit-rate) on a simulated {model_of(agents)}:\n\n"
+        f"- **Less memory:** vLLM's in-tree Mooncake connector needs {min(memory_factors(agents)):.1f} times as large a "
+        "store for the same hit rate.\n"
+        f"- **Less prefill:** with a store of {size:,.0f} GiB, {kvledger:.0f}% of the prompt tokens need no prefill, "
+        f"against {in_tree:.0f}% with that connector.\n"
+        f"- **The gain is small** once the store holds all that is used again ({of_largest:+.1f} points at "
+        f"{agents['x'][-1]:,.0f} GiB), and with chats ({of_chats:+.1f} points). FP8 KV does not pack.\n"
     )
 
 
-_LOCAL = "defaults, blocks of 2,048 KiB"
+_BLOCKS = ", blocks of 2,048 KiB"
+_LOCAL = f"defaults{_BLOCKS}"
 _LONG_SAVE = f"{_LOCAL}: one long save into a used store"
 SPEEDS = (
     ("throughput with 16 clients", "busy", "busy engine: requests", "1/s"),
     ("one long hit", "transfer", f"{_LOCAL}: one long hit", "GB/s"),
-    ("one long hit over TCP", "transfer", "remote store, blocks of 2,048 KiB: one long hit", "GB/s"),
+    ("one long hit over TCP", "transfer", f"remote store{_BLOCKS}: one long hit", "GB/s"),
     ("one long save", "transfer", _LONG_SAVE, "GB/s"),
     ("CPU time of one long save", "transfer", _LONG_SAVE, "CPU s/GB"),
     (
@@ -273,7 +281,8 @@ SPEEDS = (
         "CPU time for each new request: one prompt of 512 tokens in each step",
         "ms",
     ),
-    ("decoding", "serving", "decode throughput, nothing is stored", "tokens/s"),
+    ("time to decode, against an empty connector", "decoding", "time to decode, nothing is saved", "×"),
+    ("the same beside a save", "decoding", "time to decode, beside a save", "×"),
 )
 """(title in the comparison, benchmark, name and unit of its measure)."""
 
@@ -281,7 +290,7 @@ SPEEDS = (
 def both_connectors(measure: dict[str, Any]) -> list[str]:
     """The figures of kvledger and of the in-tree connector, with their unit."""
     unit = {"1/s": "requests/s", "CPU s/GB": "s/GB"}.get(measure["unit"], measure["unit"])
-    decimals = {"tokens/s": 0, "s/GB": 2}.get(unit, 1)
+    decimals = {"×": 2, "s/GB": 2}.get(unit, 1)
     return [f"{measure[side]:,.{decimals}f} {unit}" for side in ("kvledger", "in_tree")]
 
 
@@ -294,8 +303,16 @@ def speed_table() -> str:
     rows = []
     for title, benchmark, name, unit in SPEEDS:
         one = published("measures", name, unit=unit)
-        rows.append(Row([title, f"`{benchmark}`", *both_connectors(one), ratio_of(one)], run_of("", benchmark)))
-    head = ("measurement", "benchmark", "kvledger", "in-tree", "ratio (range)")
+        plain = published("measures", name.replace(_BLOCKS, f" without encryption{_BLOCKS}"), unit=unit)
+        cells = [
+            title,
+            f"`{benchmark}`",
+            *both_connectors(one),
+            ratio_of(one),
+            "–" if plain == one else ratio_of(plain),
+        ]
+        rows.append(Row(cells, run_of("", benchmark)))
+    head = ("measurement", "benchmark", "kvledger", "in-tree", "ratio (range)", "without encryption")
     return measurements("These speeds", head, rows, labels=2)
 
 
@@ -319,6 +336,7 @@ def peer_cells(row: str) -> dict[str, str]:
 _MEAN_HIT = "mean TTFT of hits from memory, ms"
 HIT_SIDES = {
     "kvledger": "kvledger",
+    "without encryption": "without encryption",
     "in-tree": "in-tree",
     OFFLOADING: OFFLOADING,
     "local prefix cache": "vLLM's own cache",

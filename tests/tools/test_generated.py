@@ -78,3 +78,9 @@ def test_a_transfers_cpu_time_does_not_pass_for_its_speed() -> None:
     assert row.count(" GB/s") == 2
     with pytest.raises(ValueError, match="has 2 measures named"):
         generated.published("measures", "defaults, blocks of 2,048 KiB: one long hit")
+
+
+def test_the_memory_for_a_hit_rate_is_read_off_the_in_tree_connectors_curve() -> None:
+    """At 400 GiB, kvledger is above all that the in-tree connector has reached."""
+    computed = {"in-tree, memory": [60.0, 40.0, 20.0], "kvledger, memory": [50.0, 30.0, 10.0]}
+    assert generated.memory_factors({"x": [100, 200, 400], "series": computed}) == [1.5, 1.5]
