@@ -13,6 +13,7 @@ from harness.cluster import running_cluster
 from harness.faults import Fault
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.mooncake.reconnecting import ReconnectingClient
 from kvledger.tiers.disk.tier import DiskTier
 from tests.support import live
 from tests.support.live import live_engine, on_embedded
@@ -216,6 +217,8 @@ def test_a_slow_join_of_a_restarted_store_keeps_the_priority_of_the_engine(tmp_p
         world = LocalWithDisk(stack, tmp_path, store)
         first_put_threads = put_threads()
         monkeypatch.setattr(live, "connect", connect_slowly)
+        # If the watch noticed the store's end first, it would join, and no transfer thread would wait.
+        monkeypatch.setattr(ReconnectingClient, "check", lambda _: None)
         world.store.stop()
         wait_until(world.hits_in_store, RECOVERED_S, 0.2)
     assert priorities == [os.getpriority(os.PRIO_PROCESS, threading.get_native_id())]
