@@ -52,7 +52,7 @@ def test_a_comparison_divides_the_folder_by_its_baseline():
         ("replay --against nothing", "give a commit of this checkout"),
         ("busy_gpu --seeds 1,x", "give whole numbers, such as 1,2"),
         ("overtaken --seeds 1", "--seeds is for busy_gpu"),
-        ("overtaken --sides lmcache", "give some of kvledger,baseline,in_tree,offloading"),
+        ("overtaken --sides lmcache", "give some of kvledger,unencrypted,baseline,in_tree,offloading"),
         ("idle_hit --json result.json", "--json takes one part of idle_hit"),
         ("folder_replay", "a replay needs --trace"),
     ],

@@ -16,7 +16,7 @@ def kept_after(*steps, window=8):
     tables = [range(50, 60), range(10, 20)]
     blocks = SimpleNamespace(tables=lambda _: tables, hold=references.update, give_back=references.subtract)
     windows = AnswerWindows(plans.make_plan(plans.full(), plans.sliding(window=window)), blocks)
-    request = SimpleNamespace(request_id="r", num_prompt_tokens=6)
+    request = SimpleNamespace(request_id="r", num_prompt_tokens=6, kv_transfer_params=None)
     admission = Admission(RequestState(request), request, 0)
     for tokens, end in steps:
         request.num_tokens = tokens

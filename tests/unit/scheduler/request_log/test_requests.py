@@ -41,7 +41,9 @@ class Recorder:
     def add(self, prompt, computed=None, hashes=HASHES, epoch=""):
         computed = prompt if computed is None else computed
         counts = {"num_prompt_tokens": prompt, "num_computed_tokens": computed, "num_output_tokens": 3}
-        request = SimpleNamespace(arrival_time=1.5, num_tokens=max(prompt, computed) + 1, **counts)
+        request = SimpleNamespace(
+            arrival_time=1.5, num_tokens=max(prompt, computed) + 1, kv_transfer_params=None, **counts
+        )
         self.record.add(request, hashes, epoch, RequestState(request))
 
     def end(self):
