@@ -2,7 +2,8 @@
 
 The recorder judges nothing: it names each step where the code takes it, and TLC decides whether the model allows the step.
 A slot of the model is one row of staging memory. The row counts as taken from its first use on.
-With a secret, a row and the buffer in which its ciphertext travels are one slot.
+With a secret, a row and the buffer in which its ciphertext travels are one slot. An object that is decrypted into a thread's own
+memory takes no slot: its copy counts as one from shared memory, which the model trusts least.
 """
 
 import contextlib
@@ -186,7 +187,8 @@ class Recorder:
 
     def _read(self, real, key, address, *arguments):
         size = real(key, address, *arguments)
-        self._filled(address, block_of(key), self.run.store.content(block_of(key)))
+        if self._row(address) != SHARED_MEMORY:
+            self._filled(address, block_of(key), self.run.store.content(block_of(key)))
         return size
 
     def _load_rows(self, real, objects, rows, checksum, keys, **options):
