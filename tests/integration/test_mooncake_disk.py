@@ -130,7 +130,8 @@ def test_a_changed_file_costs_a_hit_and_no_answer(start_local_store, tmp_path):
     with live_engine(start_local_store(), around=on_embedded(tmp_path / "store")) as warm:
         warm.serve("warm", PROMPT)
         warm.assert_outputs()
-        assert list(warm.ranks[0].connector.rank_side.snapshot().faults) == ["get wrong checksum"]
+        faults = warm.ranks[0].connector.rank_side.snapshot().faults
+        assert list(faults) == ["get CHECKSUM_MISMATCH", "get wrong checksum"]  # the cipher's code, and its meaning
 
 
 def test_a_running_store_without_the_tier_is_said(start_local_store, tmp_path, caplog):

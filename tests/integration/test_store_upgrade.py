@@ -91,7 +91,7 @@ def clear(writer, old, new, *options):
         pytest.param({"ranks": 2, "transfer_mode": "direct", "store_secret": "off"}, {}, id="direct"),
         pytest.param({"ranks": 2, "heads": 4}, {"ranks": 1}, id="other size", marks=pytest.mark.deep),
         pytest.param({"windows": (None, 6)}, {}, id="window", marks=pytest.mark.deep),
-        pytest.param({"format": 1}, {}, id="format 1", marks=pytest.mark.deep),
+        pytest.param({"format": 1}, {"read_format_1": True}, id="format 1", marks=pytest.mark.deep),
     ],
 )
 def test_a_hit_in_the_old_store_reaches_the_new_store(start, old, before, changes):

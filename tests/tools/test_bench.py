@@ -282,7 +282,7 @@ def test_the_comparison_shows_all_seeds_and_the_worst_seed(tmp_path: Path, monke
     table = generated.times_table(
         "TTFT", generated.HIT_SIDES, [("hits", "memory", "mean TTFT of hits from memory, ms")]
     )
-    assert table.splitlines()[2].endswith("| 250 (300) | – | – | 200 (300) |")
+    assert table.splitlines()[2].endswith("| 250 (300) | – | – | – | 200 (300) |")
 
 
 def test_an_event_of_the_simulated_gpu_waits_only_for_earlier_work() -> None:

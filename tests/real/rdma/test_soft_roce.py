@@ -30,6 +30,7 @@ def test_transfers_over_soft_roce(tmp_path):
     build = [sys.executable, "-m", "tests.support.cuda.build"]
     device = subprocess.check_output(build, cwd=ROOT, env=os.environ | variables, text=True, timeout=900).strip()
     variables |= {"LD_LIBRARY_PATH": f"{device}:{variables['LD_LIBRARY_PATH']}", "SIMULATED_NO_DMA_BUF": "1"}
+    variables["LD_PRELOAD"] = f"{device}/libcudart.so.13"  # a converted PyTorch would find NVIDIA's runtime first
     variables["GUEST_ADDRESS"] = ADDRESS
     print(f"progress: tail -f {tmp_path / 'console'}", flush=True)
 
