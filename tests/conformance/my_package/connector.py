@@ -19,6 +19,14 @@ class MyConnector(JoinsItsThread):
     def get(self, key):
         return self.client.read(key)
 
+    def build_connector_meta(self, scheduler_output):
+        """Only prompts are saved. With two steps in flight, an answer's block may be full before it has a hash."""
+        jobs = super().build_connector_meta(scheduler_output)
+        requests = map(self.requests.get, scheduler_output.num_scheduled_tokens)
+        of_prompts = {self.name(one) for r in requests for one in r.block_hashes[: r.num_prompt_tokens // self.size]}
+        jobs.saves = [(name, block) for name, block in jobs.saves if name in of_prompts]
+        return jobs
+
     def save(self, blocks):
         for name, block in blocks:
             host = torch.empty(len(self.caches), *self.caches[0].shape[1:])
