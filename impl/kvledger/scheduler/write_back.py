@@ -91,7 +91,9 @@ class WriteBack:
         """False if somebody depends on the request's save, or if vLLM may rewrite the request's blocks."""
         request = admission.request
         is_kept = admission.state.kept_prefix is not None or self._context.options.of(request).keep
-        return not (is_disaggregated(request) or is_kept or request.resumable)
+        # A cached block has one note. Other requests hit the same block, and save it under a name without this label.
+        has_other_names = self._context.labels.of(request).in_memory
+        return not (is_disaggregated(request) or is_kept or has_other_names or request.resumable)
 
     def defer(
         self,
