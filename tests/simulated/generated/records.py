@@ -83,6 +83,7 @@ def impossible_causes(
     forbids_saves = options & {"store", "max_store_tokens"} or "kv_consumer" in setup.roles
     may_evict = setup.full_store or setup.asks_for_write_back or any(turn.popular for turn in turns)
     may_evict |= any(turn.forgets for turn in turns)  # as after `kvledger clear`, the cause is "evicted or lost"
+    may_evict |= any(turn.empties == "memory" for turn in turns) and any(turn.stays_in_memory for turn in turns)
     may_change = any(turn.pictures for turn in turns)  # only a picture changes within a text
     is_possible = {
         "other_keys weights": has_new_keys,
