@@ -24,7 +24,9 @@ EXPECTED = {
         r"^[WE]\d{4} .*(TRANSFER_FAIL|RPC_FAIL|LEASE_EXPIRED|OBJECT_NOT_FOUND|error: -\d+|task failures|insufficient space)",
         r"^[WE]\d{4} .*(Connection re|Broken pipe|End of file|RPC call failed|Client not available|ping master)",
         r"^[WE]\d{4} .*(Local segment descriptor not found|segment_already_exists)",
+        r"\[(coro_rpc_client|client_pool)\.hpp:\d+\] .*([Cc]onnection refused|connect failed)",
     ),
+    "Mooncake 0.3.15's master, of the probe in `master_answers`": (r"the rpc function not registered",),
     "kvledger, of the same, and of drawn faults": (
         r"kvledger [\w ]+: (exists|put|get) (RPC_FAIL|TRANSFER_FAIL|LEASE_EXPIRED|NO_AVAILABLE_HANDLE|malformed answer)",
         r"kvledger [\w ]+: (exists|put|get) LostReplyError",

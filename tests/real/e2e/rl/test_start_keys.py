@@ -20,9 +20,17 @@ def release(tmp_path_factory):
     return {"PYTHONPATH": os.pathsep.join([str(folder / "impl"), environment()["PYTHONPATH"]])}
 
 
+def for_both_releases(site):
+    """The last release knows no `store_secret`, so both encrypt with `secret_file`."""
+    connector = ledger(site.store.master_address)
+    settings = connector["kv_connector_extra_config"]
+    settings["secret_file"] = settings.pop("store_secret")
+    return connector
+
+
 @until(36)
 def test_objects_of_the_last_release_hit_while_the_weights_are_equal(site, run, tmp_path_factory):
-    connector = ledger(site.store.master_address)
+    connector = for_both_releases(site)
     connector["kv_connector_extra_config"]["training_run"] = "run-1"
     version = call("update_weight_version", new_version="7")
     update = [call("pause_generation"), in_ranks("receive", run.weights()), version, RESUME]
@@ -46,7 +54,7 @@ def test_objects_of_the_last_release_hit_while_the_weights_are_equal(site, run, 
 @until(36)
 def test_earlier_objects_hit_also_after_new_weights_and_with_a_written_adapter(site, run, tmp_path_factory):
     lora = {"enable_lora": True, "max_lora_rank": 8}
-    connector = ledger(site.store.master_address)
+    connector = for_both_releases(site)
     adapter = {"lora_name": "policy", "lora_int_id": 1, "lora_path": "no_such_path"}
     history = [
         ([], {}),
