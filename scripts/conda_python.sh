@@ -22,9 +22,11 @@ install() {
     say "installing kvledger, vLLM for CPU and Mooncake"
     # PyTorch is there already, and scripts/setup.sh explains why the others are left out.
     printf '%s; python_version < "3"\n' torch triton torchvision torchaudio torchcodec >"$FOLDER/left-out.txt"
+    # Below Python 3.13, vLLM's mistral-common needs an older NumPy than the pinned one.
+    grep -v '^numpy==' "$ROOT/constraints.txt" >"$FOLDER/constraints.txt"
     index=${PIP_INDEX_URL:-$("$VENV/bin/python" -m pip config get global.index-url 2>/dev/null || true)}
     timeout 1200 env ${index:+UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$index}"} "$VENV/bin/uv" pip install -q \
-        --python "$FOLDER/bin/python" --override "$FOLDER/left-out.txt" --constraint "$ROOT/constraints.txt" \
+        --python "$FOLDER/bin/python" --override "$FOLDER/left-out.txt" --constraint "$FOLDER/constraints.txt" \
         -e "${ROOT}[cpu,test,bench]" ||
         fail "$EXIT_SETUP" "kvledger[cpu,test,bench] could not be installed in $FOLDER" "see above" "try again"
     fingerprint >"$STAMP"
