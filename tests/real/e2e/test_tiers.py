@@ -21,7 +21,7 @@ from tests.support.tiny_servers import TOLERANCE, TinyModel, ask, assert_same_an
 pytestmark = pytest.mark.usefixtures("forked_engines")
 
 ROOM_BYTES = 16 << 20
-TURNS, TURN_TOKENS = 12, 164
+TURNS, TURN_TOKENS = 20, 100
 ONLY_VLLM = {"kvledger": {"load": False, "store": False}}
 
 
