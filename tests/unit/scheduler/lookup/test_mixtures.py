@@ -218,7 +218,8 @@ def admit(world: World, hits: Hits, number: int):
     return tokens // BLOCK, load, found
 
 
-def check_stored_again(world: World, hits: Hits, load, found) -> None:
+def check_stored_again(world: World, hits: Hits, load, found, unanswered=frozenset()) -> None:
+    """The old store serves the `unanswered` blocks, although the new store may have them."""
     bad = tuple(p for p, name in enumerate(load.names) if not world.blocks[name].arrives)
     job = make_job(
         int(load.request.request_id) + 1, Kind.LOAD, block_ids=load.blocks, hashes=load.names, forms=load.forms
@@ -229,7 +230,7 @@ def check_stored_again(world: World, hits: Hits, load, found) -> None:
     hits.loaded(Settled(job=job, request_id="other", result=Result(2 * bool(bad)), bad=bad, current=False))
     arrived = {name for name in found if world.blocks[name].arrives}
     format_1 = {name for name in arrived if found[name][0] == 1}
-    old = {name for name in arrived if found[name] not in world.whole(name, ["new"])}
+    old = {name for name in arrived if name in unanswered or found[name] not in world.whole(name, ["new"])}
     assert {name for names, _, _ in world.forgotten for name in names} == found.keys() - arrived | format_1 | old
     assert {name for _, _, gone in world.forgotten for name in gone} == found.keys() - arrived
     counted = Counter(world.meter.take({}))
@@ -284,7 +285,10 @@ def test_a_fault_costs_only_the_hits_that_it_touches(world):
             missing = [name for _, _, gone in world.forgotten for name in gone]
             assert not any((2, 2) in world.whole(name, ["new"]) for name in missing), "a failure is not a miss"
             if load is not None:
-                check_stored_again(world, hits, load, found)
+                unanswered = {name for name in found if (fault := world.blocks[name].fault) and fault[0] == "new"}
+                if new_raises:  # this fails a whole call, whatever other blocks it asks for
+                    unanswered |= {load.names[position] for position in load.tiers}
+                check_stored_again(world, hits, load, found, unanswered)
     if all(place == "old" for mine in faults for place, _ in mine):
         assert world.service.counters.failed == 0
 
