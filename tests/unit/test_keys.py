@@ -11,6 +11,7 @@ from kvledger.keys import (
     COMPRESSED,
     ENCRYPTED,
     OLD_SECRET,
+    PACKED,
     Form,
     Heads,
     KeySpace,
@@ -18,6 +19,7 @@ from kvledger.keys import (
     Piece,
     by_form,
     fingerprint,
+    forget_signal,
     group_in,
     is_note,
     log_seed_key,
@@ -26,6 +28,7 @@ from kvledger.keys import (
     tag_in,
     tenant_tag,
 )
+from kvledger.labels import NO_LABEL, Label
 from kvledger.secret import Secret
 from tests.support.secret_files import FIRST, SECOND
 
@@ -293,6 +296,11 @@ def test_a_named_tenant_reads_tenantless_keys_of_each_tensor_parallel_size():
     assert found == [(f"kvl2@n{tag}@r0of{of}@g0@68", range(of)) for tag in (TAG, "") for of in (1, 2)]
 
 
+def test_a_block_under_a_tenantless_key_is_saved_again():
+    space = KeySpace(namespace="n", tenant=TAG, reads_tenantless=True)
+    assert [form.is_outdated for form in space.forms(1)] == [False, True]
+
+
 def test_a_named_tenant_reads_tenantless_keys_under_both_secrets():
     spaces = [encrypted(material, tenant=tag) for tag in (TAG, "") for material in (SECOND, FIRST)]
     written = [space.object_key(shard=0, name=b"h") for space in spaces]
@@ -304,3 +312,56 @@ def test_an_encrypted_key_shows_its_tenant_and_has_another_hash_for_each_tenant(
     named, default = (encrypted(FIRST, tenant=tag).object_key(shard=0, name=b"h") for tag in (TAG, ""))
     assert re.fullmatch(rf"kvl4@[0-9a-f]{{16}}{TAG}@r0@g0@[0-9a-f]{{64}}", named)
     assert parse_key(named).block_hash != parse_key(default).block_hash
+
+
+@pytest.mark.parametrize(("writes", "notes"), [(0, 0), (2, 2), (PACKED, 2)])
+def test_engines_that_pack_share_their_notes_with_those_that_do_not(writes, notes):
+    assert KeySpace(namespace="n", format=writes).note_keys(Note.FORK, [b"h"], "") == [f"kvl{notes}@n@r0@g1001@68"]
+
+
+CUSTOMER = Label("c0" * 8)
+LABELS = {
+    NO_LABEL: "",
+    CUSTOMER: "_cc0c0c0c0c0c0c0c0",
+    CUSTOMER._replace(begin=1, deadline=2): "_cc0c0c0c0c0c0c0c0_d00000001-00000002",
+    CUSTOMER._replace(in_memory=True): "_cc0c0c0c0c0c0c0c0_mem",
+    Label(in_memory=True): "_mem",
+}
+"""Each with its text by docs/internals/formats.md."""
+
+
+def test_each_block_has_its_own_label_behind_the_tenant():
+    keys = KeySpace(namespace="n", tenant=TAG).object_keys(shard=0, names=[b"h" + one.suffix for one in LABELS])
+    assert keys == [f"kvl2@n{TAG}{text}@r0@g0@68" for text in LABELS.values()]
+    assert [parse_key(key).label for key in keys] == list(LABELS)
+
+
+def test_an_encrypted_key_has_a_keyed_customer():
+    key = encrypted(FIRST).object_key(shard=0, name=b"h" + CUSTOMER.suffix)
+    assert parse_key(key).label == CUSTOMER.keyed(Secret(FIRST)) != CUSTOMER
+
+
+@pytest.mark.parametrize("label", LABELS)
+def test_only_a_block_that_has_just_a_customer_is_also_read_without_its_label(label):
+    space, name = KeySpace(namespace="n", format=0, heads=Heads(2, 1)), b"h" + label.suffix
+    forms = [(form, held) for form, held in space.forms_of_all_blocks(1).items() if form.may_hold(name)]
+    found = [(*form.keys(space, [name], shard=0, epoch=""), held, form.is_outdated) for form, held in forms]
+    texts = [LABELS[label], ""] if label == CUSTOMER else [LABELS[label]]
+    assert found == [
+        (f"kvl0@n{text}@r0of{of}@g0@68", range(of), text != LABELS[label]) for text in texts for of in (1, 2)
+    ]
+
+
+def test_of_the_formats_only_format_1_is_saved_again():
+    assert [number for number in range(7) if Form(number).is_outdated] == [1]
+
+
+def test_a_key_tells_the_store_client_that_the_old_secret_of_the_memory_is_meant():
+    space = KeySpace(namespace="n", format=0, heads=Heads(2, 1), store_secrets=(Secret(SECOND), Secret(FIRST)))
+    found = [(*form.keys(space, [b"h"], shard=0, epoch=""), form.is_outdated) for form in space.forms(1)]
+    marks = ("", Secret(FIRST).fingerprint)
+    assert found == [(f"kvl0@n@r0of{of}@g0@68{old}", bool(old)) for old in marks for of in (1, 2)]
+
+
+def test_a_signal_has_the_documented_key():
+    assert forget_signal(TAG, CUSTOMER) == f"kvl4@forget{TAG}{LABELS[CUSTOMER]}@r0@g1006@" + "0" * 64

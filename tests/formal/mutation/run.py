@@ -35,10 +35,10 @@ GETTER = "_property_"
 LOAD_STEPS = ("loads", "batch", "head_ranges", "shared", "batches", "codec", "into_blocks")
 """These modules are tested together, by whole loads, saves and copies between tiers."""
 LOAD_TESTS = ("loads", "load_paths", "tier_loads", "batch", "encrypted_transfers", "mixtures", "upgrade")
-SAVE_TESTS = ("staged_save", "put_order", "tier_copies")
+SAVE_TESTS = ("staged_save", "put_order", "tier_copies", "packed_transfers")
 FURTHER_TESTS = {
-    "send_queue": ("staged_save", "put_order"),
-    "staged": ("staged_save", "put_order", "staged_nan", "encrypted_transfers"),
+    "send_queue": ("staged_save", "put_order", "packed_transfers"),
+    "staged": ("staged_save", "put_order", "staged_nan", "encrypted_transfers", "packed_transfers"),
     "other_writers": ("mixtures", "calls_of_a_miss"),
     "hits": ("mixtures",),
     "confirmed": ("no_local_cache",),

@@ -34,6 +34,11 @@ class TestStart:
         assert rank.expire(15.0) == [1]
         assert rank.take_reports() == report(Result.INDETERMINATE, (0, 1))
 
+    def test_a_finished_job_has_no_bound(self):
+        rank = make_rank(1, running=True)
+        rank.finish(1, Result.DONE)
+        assert rank.expire(1e9) == []
+
     def test_jobs_that_wait_have_no_bound(self):
         assert make_rank(1).expire(1e9) == []
 

@@ -8,8 +8,10 @@ import torch
 from xxhash import xxh3_64_intdigest as xxh3
 
 from kvledger.errors import ConfigError
-from kvledger.keys import Heads, KeySpace
+from kvledger.keys import ENCRYPTED, Heads, KeySpace
+from kvledger.secret import Secret
 from kvledger.worker.memory.checksum import make_checksum
+from tests.support.secret_files import FIRST
 
 KEYS = ["a", "b", "c"]
 SHARED, OLD = KeySpace(namespace="n", heads=Heads(4, 2)), KeySpace(namespace="n", format=1)
@@ -65,6 +67,16 @@ def test_an_object_needs_at_least_one_byte_to_be_proven():
     assert checksum.proves(row, "a")
     row.data[:16] = struct.pack("<2Q", xxh3(b"a", 0), xxh3(b"", xxh3(b"a", 0)))
     assert not checksum.proves(row[:16], "a")
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_only_an_object_that_the_cipher_protects_has_no_sum_of_its_bytes(is_encrypted):
+    facts = {"format": ENCRYPTED, "secrets": (Secret(FIRST),)} if is_encrypted else {}
+    checksum, rows = make_checksum(KeySpace(namespace="n", **facts), 0, "on"), written()
+    checksum.write(rows, KEYS)
+    rows[1, 0] ^= 1
+    assert checksum.has_sums == (not is_encrypted)
+    assert checksum.wrong(rows, ["a", "b", "other"]) == ([2] if is_encrypted else [1, 2])
 
 
 def test_scattered_heads_have_the_sums_of_the_same_heads_in_one_piece():

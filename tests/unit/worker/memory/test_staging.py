@@ -197,7 +197,7 @@ class Cuda:
         empty = torch.empty
 
         def allocate(size, *, dtype, device, pin_memory):
-            self.calls.append(("allocate", pin_memory))
+            self.calls.append(("allocate", device, pin_memory))
             return empty(size, dtype=dtype, device=device).fill_(1)  # old bytes of this process
 
         def kernel(size, *, device):
@@ -238,7 +238,7 @@ class TestMemory:
     def test_is_not_shared_if_cuda_cannot_page_lock_it(self, monkeypatch):
         cuda = Cuda(monkeypatch, 1)
         assert self.make(bytearray(128), pin_memory=True).buffer.numpy().tobytes() == bytes(128)
-        assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", True)]
+        assert cuda.calls[1:] == [("kernel", True, "cuda"), ("allocate", "cpu", True)]
 
     def test_stays_pageable_and_shared_if_pytorch_cannot_page_lock_any_either(self, monkeypatch):
         cuda, shared = Cuda(monkeypatch, 2), bytearray(128)
