@@ -5,6 +5,7 @@ import functools
 from base64 import b64decode
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import numpy as np
@@ -80,10 +81,10 @@ class PackingRank(Rank):
         self._add_staging(4, self.layout.object_bytes + self.context.objects.bytes_beside_kv)
         self.protection, self.say_once = protection, lambda _: None
 
-    def save(self):
+    def save(self, keepers=()):
         """Returns the plain objects by key."""
         queue, job = SendQueue(self.clock), self.start(Kind.STORE, BLOCKS)
-        saver = StagedSave(self.context, self.staging, queue, refused_retry_s=1.0)
+        saver = StagedSave(self.context, self.staging, queue, refused_retry_s=1.0, keepers=keepers)
         saver.gather(job, PASSED)
         saver.send(queue.drain())
         assert self.reports() == DONE
@@ -242,6 +243,11 @@ def test_a_rank_that_cannot_unpack_says_so_and_removes_nothing(tmp_path, caplog,
     assert reader.load(source, stored, plain, tmp_path) != DONE
     assert "set compression to 'off'" in caplog.text
     assert reader.backend.objects == stored if source == "store" else all(reader.tier.tier.has_each(list(plain)))
+
+
+def test_a_rank_with_a_tier_saves_the_sums_that_its_files_need():
+    resting = SimpleNamespace(before_save=lambda _: None, takes_objects=lambda: False)
+    assert PackingRank("store_secret").save([resting]) == PackingRank().save()
 
 
 def test_a_copy_from_encrypted_memory_to_a_file_stays_packed_and_gets_its_sums(tmp_path):

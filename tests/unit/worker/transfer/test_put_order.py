@@ -6,7 +6,7 @@ from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger.worker.transfer.send_queue import SendQueue
-from tests.unit.worker.ranks import PASSED, Rank, block_of, objects
+from tests.unit.worker.ranks import PASSED, Rank, before, block_of, objects
 
 BLOCKS = tuple(range(7))
 """Four slots. A block's number is its position."""
@@ -65,3 +65,10 @@ def test_an_object_that_cannot_be_removed_still_counts_as_stored(answer):
     rank = SmallStore(room=1)
     rank.store.answers["remove", 6] = answer
     assert (rank.save(), rank.stored()) == ([(Result.REFUSED, BLOCKS[:6])], [6])
+
+
+def test_the_room_of_a_removed_block_goes_to_the_earliest_block_of_a_slot():
+    rank = SmallStore(room=1, retry_s=0.0)
+    held = before(rank.store, "remove_unused", rank.stored)
+    rank.save()
+    assert (held, rank.stored()) == ([[6], [5], [3], [1]], [0])  # the slots are 6 5, 4 3, 2 1 and 0

@@ -88,6 +88,13 @@ def test_blocks_are_searched_before_their_copy_once_and_only_if_they_need_severa
     assert (rank.save(blocks), len(made)) == ([(Result.DONE, ())], reads)
 
 
+def test_released_blocks_are_not_searched():
+    rank = Saver()
+    reads = before(rank.context.objects.last_layers[rank.layout].layout, "gather", lambda: None)
+    before(rank.staging, "take", lambda: rank.ledger.copied(1))
+    assert (rank.save(BLOCKS), reads, rank.faults.counts()) == ([(Result.FAILED, ALL)], [], {"copy after release": 1})
+
+
 def test_later_jobs_of_that_generation_are_dropped_and_other_generations_go_on():
     rank = Saver()
     rank.save((7,))
