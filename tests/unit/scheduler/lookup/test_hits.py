@@ -22,6 +22,7 @@ from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
 from kvledger.protocol import Kind, Report, Result, Settled
 from kvledger.runtime.times import MISS_VALID_S
+from kvledger.scheduler.lookup import look_ahead
 from kvledger.scheduler.lookup.hit_state import HitState
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.lookup.load_cost import LONGEST_PAUSE_S, SLOW_DISK, SLOW_IN_A_ROW, SLOW_STORE
@@ -168,6 +169,14 @@ def test_a_lookup_that_nobody_needs_any_more_ends(make, end):
     end(e)
     assert lookup.done
     e.store.gate.open()
+
+
+@pytest.mark.parametrize(("most_requests", "stops"), [(2, False), (1, True)])
+def test_the_queue_stops_when_enough_requests_wait_for_their_lookups(make, monkeypatch, most_requests, stops):
+    monkeypatch.setattr(look_ahead, "MOST_REQUESTS", most_requests)
+    e = make(lookup_wait_s=0.0)
+    e.store.gate.close()
+    assert e.hits.match(e.state(e.a), 0, 0) == (None, Reason.NO_ANSWER, stops)
 
 
 def test_only_the_block_that_the_store_lacks_is_told_to_be_gone(make):
