@@ -96,7 +96,8 @@ def make_copy(mutated: list[Path]) -> None:
     tests = ROOT / "tests"
     unit = {file for module in mutated for file in tests_of(module)}
     shared = [file for file in tests.glob("unit/**/*.py") if not file.name.startswith("test_")]
-    for file in [tests / "__init__.py", HERE / "verdict.py", *tests.glob("support/*.*"), *shared, *unit]:
+    shared += [*tests.glob("support/*.*"), *tests.glob("integration/samples/*.json")]
+    for file in [tests / "__init__.py", HERE / "verdict.py", *shared, *unit]:
         target = WORK / file.relative_to(ROOT)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, target)
