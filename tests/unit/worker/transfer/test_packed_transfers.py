@@ -1,19 +1,22 @@
 """bf16 KV on each way into a tier and back, between engines of any tensor parallel size."""
 
+import collections
 import ctypes
 import functools
+import itertools
 from base64 import b64decode
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import numpy as np
 import pytest
 import torch
 
 from harness.packed import unpacked
-from kvledger.keys import ENCRYPTED, PACKED, Form
+from kvledger.keys import CHECKED, ENCRYPTED, PACKED, UNCHECKED, Form
 from kvledger.local_store.encrypted_memory import EncryptedLocated
 from kvledger.local_store.shared_memory import Located
 from kvledger.mooncake.codes import Code
@@ -24,6 +27,7 @@ from kvledger.tiers.interface import Stored
 from kvledger.worker.memory import one_pass, packing
 from kvledger.worker.memory.intact import IntactCheck
 from kvledger.worker.memory.pack_loop import Instructions
+from kvledger.worker.transfer.head_ranges import Fetched, collect_heads
 from kvledger.worker.transfer.keeper.copies import copy_down
 from kvledger.worker.transfer.keeper.prefetcher import Prefetcher
 from kvledger.worker.transfer.load.loads import StagedLoad, TierLoad
@@ -70,13 +74,14 @@ def opened(folder, context):
 
 
 class PackingRank(Rank):
-    """The last of `shards` ranks, or rank `shard` if it only saves."""
+    """One of `shards` ranks. `keys` replaces fields of its key space."""
 
-    def __init__(self, protection="plain", *, shards=2, shard=-1, gpu=False, dtype=torch.bfloat16, **settings):
+    def __init__(self, protection="plain", *, shards=2, shard=-1, gpu=False, dtype=torch.bfloat16, keys=(), **settings):
         self.kv = torch.from_numpy(KV.view(np.int16)).chunk(shards, dim=2)[shard]
         self.cache = self.kv.clone(memory_format=torch.contiguous_format)
         settings = replace(SETTINGS, max_batch_bytes=1 << 20, **settings)
-        self._build(settings, list(self.cache.view(dtype)), shards, shard % shards, **PROTECTIONS[protection])
+        key_fields = PROTECTIONS[protection] | dict(keys)
+        self._build(settings, list(self.cache.view(dtype)), shards, shard % shards, **key_fields)
         self.layout.via_buffer = gpu
         self._add_staging(4, self.layout.object_bytes + self.context.objects.bytes_beside_kv)
         self.protection, self.say_once = protection, lambda _: None
@@ -193,6 +198,69 @@ def test_a_hit_gives_the_saved_bytes(tmp_path, protection, shards, source, gpu, 
     assert reader.loaded() == set(BLOCKS)
 
 
+@pytest.mark.parametrize("shard", range(4))
+@pytest.mark.parametrize("source", SOURCES)
+def test_each_rank_gets_its_own_heads_out_of_one_object(tmp_path, source, shard):
+    reader = PackingRank(shards=4, shard=shard)
+    assert (reader.load(source, *saved("plain", 1), tmp_path, of=1), reader.loaded()) == (DONE, set(BLOCKS))
+
+
+@pytest.mark.parametrize(("buffer_heads", "blocks_per_get"), [(1, [1] * 8), (13, [3, 1, 3, 1])])
+def test_objects_of_another_size_are_read_once_through_one_buffer(tmp_path, monkeypatch, buffer_heads, blocks_per_get):
+    monkeypatch.setattr(batches, "BUFFER_BYTES", buffer_heads * HEAD_BYTES)
+    reader = PackingRank()
+    assert reader.load("store", *saved("plain", 1), tmp_path, of=1) == DONE
+    assert [len(blocks) for _, blocks in reader.calls()] == blocks_per_get
+    assert (reader.faults.counts(), reader.context.store.buffers.quarantined_bytes()) == ({}, 0)
+
+
+@pytest.mark.parametrize("gpu", [False, True])
+@pytest.mark.parametrize("shards", [2, 4])
+@pytest.mark.parametrize(
+    ("protection", "options"),
+    [
+        ("plain", {"keys": {"format": CHECKED}, "compression": "off"}),
+        ("store_secret", {"keys": {"format": UNCHECKED}, "compression": "off", "integrity": "off"}),
+    ],
+    ids=["only a checksum", "only a cipher"],
+)
+def test_shared_memory_alone_serves_objects_that_are_never_packed(tmp_path, protection, options, shards, gpu):
+    reader = PackingRank(protection, gpu=gpu, **options)
+    objects = saved(protection, shards, **options)
+    assert reader.load("shared memory", *objects, tmp_path, of=0 if shards == 2 else shards) == DONE
+    assert (reader.loaded(), reader.calls()) == (set(BLOCKS), [])
+
+
+@pytest.mark.parametrize(
+    ("protection", "shards", "gpu", "may_hang"),
+    [
+        ("store_secret", 2, False, set()),
+        ("store_secret", 4, False, {True}),
+        ("store_secret", 4, True, {False}),
+        ("plain", 4, True, {True}),
+    ],
+)
+def test_which_loads_from_shared_memory_take_staging_rows(tmp_path, protection, shards, gpu, may_hang):
+    """The copy loop needs no rows. Long batches beside a GPU also take the rows that no call to the store may have."""
+    reader = PackingRank(protection, gpu=gpu)
+    with mock.patch.object(reader.staging, "take", wraps=reader.staging.take) as take:
+        assert reader.load("shared memory", *saved(protection, shards), tmp_path, of=0 if shards == 2 else 4) == DONE
+    assert {call.kwargs["may_hang"] for call in take.call_args_list} == may_hang
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("shards", [2, 4])
+def test_a_packed_object_under_a_key_of_format_2_is_not_loaded(tmp_path, shards, source):
+    stored, reader = {}, PackingRank(keys={"format": CHECKED})
+    (packer,) = PackingRank(shards=shards).context.objects.packers.values()
+    for shard in range(shards):
+        writer = PackingRank(shards=shards, shard=shard, keys={"format": CHECKED})
+        writer.context.objects.packers[writer.layout] = packer
+        stored |= writer.save()
+    reader.load(source, stored, stored, tmp_path, of=0 if shards == 2 else shards)
+    assert reader.loaded() <= {4}  # noise is stored plain
+
+
 @pytest.mark.parametrize("source", SOURCES)
 def test_a_block_is_put_together_from_a_plain_and_a_packed_object(tmp_path, source):
     stored, plain = saved("plain", protocol="rdma")
@@ -224,6 +292,43 @@ def test_a_damaged_object_reaches_no_block_and_is_removed(tmp_path, shards, sour
     assert (result is Result.DONE, bad, reader.loaded()) == (False, (7,), set(BLOCKS) - {0})
     assert key not in reader.backend.objects
     assert source != "disk" or not any(reader.tier.tier.has_each([key]))
+
+
+@pytest.mark.parametrize("size", [0, 1, None], ids=["empty", "one byte", "a wrong end"])
+def test_what_an_earlier_load_left_in_a_row_does_not_hide_a_damaged_object(tmp_path, size):
+    (stored, _), earlier, reader, key = saved("plain", 1), PackingRank(), PackingRank(), "kvl6@n.e@r0of1@g0@00"
+    assert earlier.load("store", stored, stored, tmp_path, of=1) == DONE
+    reader.staging.buffer.copy_(earlier.staging.buffer)
+    stored[key] = DAMAGES["an end"](stored[key], None)[:size]
+    assert reader.load("store", stored, stored, tmp_path, of=1) == [(Result.FAILED, (7,))]
+    assert key not in reader.backend.objects
+    assert len(reader.faults.counts()) == (2 if size == 0 else 1)  # no get should answer 0
+
+
+@pytest.mark.parametrize(("block", "reads"), [(4, 1), (5, 2)], ids=["plain", "packed"])
+def test_heads_are_not_collected_if_one_read_of_their_object_fails(block, reads):
+    """As when the store gives the shared memory of an encrypted object to another object."""
+    reader, data = PackingRank(), saved("plain", 1)[0][f"kvl6@n.e@r0of1@g0@{block:02x}"]
+    job, memory = reader.start(Kind.LOAD, (block,), forms=(Form(PACKED, 1),)), ctypes.create_string_buffer(data)
+    (group,), row = reader.context.objects.object_groups(job), reader.staging.take(1, 0.0).addresses[0]
+    whole = Fetched(collections.defaultdict(lambda: (ctypes.addressof(memory), len(data))))
+
+    def is_collected(failing_read):
+        numbers = itertools.count()
+        stored = SimpleNamespace(
+            size_of=whole.size_of,
+            read_ranges=lambda *asked: whole.read_ranges(*asked) * (next(numbers) != failing_read),
+        )
+        return collect_heads(reader.context.objects, job, group, 0, stored, row)
+
+    assert [*map(is_collected, range(reads + 1))] == [False] * reads + [True]
+
+
+def test_a_get_that_may_still_write_outweighs_a_miss_of_the_same_block(tmp_path):
+    reader = PackingRank()
+    reader.backend.get = lambda keys, *_: [int(Code.OBJECT_NOT_FOUND), int(Code.TRANSFER_FAIL)] * (len(keys) // 2)
+    ((result, _),) = reader.load("store", {}, {}, tmp_path, of=4)
+    assert result is Result.INDETERMINATE
 
 
 def test_a_buffer_whose_get_may_still_write_is_not_used_again(tmp_path):

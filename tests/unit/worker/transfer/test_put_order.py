@@ -60,11 +60,12 @@ def test_a_save_removes_no_object_that_the_store_had_before():
     assert (rank.save(), sorted(rank.stored())) == ([(Result.REFUSED, (2, 3, 4, 5))], [0, 1, 6])
 
 
-@pytest.mark.parametrize("answer", [Code.OBJECT_HAS_LEASE, OSError()])
-def test_an_object_that_cannot_be_removed_still_counts_as_stored(answer):
+@pytest.mark.parametrize(("answer", "faults"), [(Code.OBJECT_HAS_LEASE, []), (OSError(), ["remove OSError"])])
+def test_an_object_that_cannot_be_removed_still_counts_as_stored(answer, faults):
     rank = SmallStore(room=1)
     rank.store.answers["remove", 6] = answer
     assert (rank.save(), rank.stored()) == ([(Result.REFUSED, BLOCKS[:6])], [6])
+    assert [name for name in rank.faults.counts() if not name.startswith("put")] == faults
 
 
 def test_the_room_of_a_removed_block_goes_to_the_earliest_block_of_a_slot():
@@ -72,3 +73,4 @@ def test_the_room_of_a_removed_block_goes_to_the_earliest_block_of_a_slot():
     held = before(rank.store, "remove_unused", rank.stored)
     rank.save()
     assert (held, rank.stored()) == ([[6], [5], [3], [1]], [0])  # the slots are 6 5, 4 3, 2 1 and 0
+    assert all(name.startswith("put") for name in rank.faults.counts())
