@@ -23,6 +23,7 @@ ALL_MODELS = Stage("all but the deep models (TLC)", MODELS)
 ALL_CUDA = Stage("the CUDA code", ("scripts/cuda.sh",), ("--deep",))
 OLDEST = ("scripts/oldest.sh", "-q", "--durations=8")
 NEED_THE_OLDEST = (
+    "tests/conformance/test_connectors.py::test_only_the_explained_properties_are_broken[lmcache-v1]",
     "tests/integration/test_mooncake_releases.py",
     "tests/integration/test_store_upgrade.py",
     "tests/tools/test_gpu_check.py",

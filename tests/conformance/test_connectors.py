@@ -104,6 +104,8 @@ def test_the_control_holds(name):
 @pytest.mark.deep
 @pytest.mark.parametrize("name", BROKEN)
 def test_only_the_explained_properties_are_broken(name, tmp_path):
+    if name == "lmcache-v1" and sys.version_info >= (3, 14):
+        pytest.skip("LMCache 0.5.6 needs an older Python, so the nightly set runs this on Python 3.12")
     options = ["--machines", "none", "--no-shrink", "--reuse-ids", "never", "--json", "result.json", "--log", "log"]
     said = run_for(name, "-m", "kvledger_conformance", "--target", name, *options, folder=tmp_path).stdout
     result = json.loads((tmp_path / "result.json").read_text())
