@@ -24,6 +24,7 @@ from kvledger.identity.adapters import Adapters
 from kvledger.identity.media import HEADER, Media
 from kvledger.identity.names import BlockNames, final_tokens, named_tokens
 from kvledger.keys import mark
+from kvledger.labels import Label
 from kvledger.runtime.faults import Faults
 from tests.support.plans import full, make_plan
 from tests.unit.identity.engines import make_adapter
@@ -213,6 +214,20 @@ def test_usual_requests_have_the_names_of_earlier_releases_and_others_have_none(
     assert (len(names), list(names), list(names[part])) == (len(expected), expected, expected[part])
     name_of = engine.names.of_pieces(request)
     assert [name_of(plan.piece(index)) for index in range(len(names))] == expected
+
+
+@seeded
+@given(plans())
+def test_a_requests_label_ends_each_name_before_its_group(plan):
+    engine, label = Engine(plan), Label("c0" * 8, in_memory=True)
+    request = engine.add(Asked((TOKEN,) * 11))
+    labelled = BlockNames(plan, engine.adapters, label_of={request: label}.__getitem__)
+    ends = [len(name) - (len(plan.groups) > 1) for name in engine.names.of(request)]
+    expected = [
+        name[:end] + label.suffix + name[end:] for name, end in zip(engine.names.of(request), ends, strict=True)
+    ]
+    assert list(labelled.of(request)) == expected != []
+    assert [labelled.of_pieces(request)(plan.piece(index)) for index in range(len(expected))] == expected
 
 
 def test_a_hash_that_was_used_as_a_name_under_any_adapter_is_shared_no_more():

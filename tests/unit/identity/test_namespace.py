@@ -180,11 +180,22 @@ def test_facts_of_a_draft_model(own):
         ((0,), {"compression": "zstd", "read_format_1": False} | DIRECT, {}),
         ((0,), {"integrity": "off", "read_format_1": False}, {"format": 0, "reads_old": True}),
         ((0,), {"tenant_id": "team-a", "read_format_1": False}, {"tenant": "-t647918a08d2ff95d"}),
+        (
+            (0,),
+            {"tenant_id": "team-a", "read_tenantless": True},
+            {"tenant": "-t647918a08d2ff95d", "reads_tenantless": True},
+        ),
     ],
 )
 def test_the_key_space_follows_groups_and_settings(groups, settings, expected):
     given = engine(groups=groups, settings=settings, heads=Heads(2, 1))
     assert keys_of(*given) == KeySpace(namespace=fingerprint(namespace_facts(*given)), heads=Heads(2, 1), **expected)
+
+
+def test_the_key_space_has_the_secrets_of_the_stores_memory():
+    config, cache, plan, settings, _ = engine()
+    storage = replace(Storage.at_master(settings), store_secrets=(Secret(FIRST),))
+    assert build_keys(config, cache, plan, storage).store_secrets == (Secret(FIRST),)
 
 
 @pytest.mark.parametrize(

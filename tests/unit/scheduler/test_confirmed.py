@@ -6,6 +6,7 @@ import pytest
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
 
+from kvledger.protocol import NO_BLOCK
 from tests.support import ledgers
 from tests.unit.scheduler.core import BLOCK, STATE, WINDOW, Core, hash_at
 
@@ -234,6 +235,31 @@ def test_another_connectors_load_may_be_of_other_weights(core, has_new_weights):
 
 def faults(core):
     return dict(core.side.snapshot()["faults"])
+
+
+@pytest.mark.parametrize(
+    ("is_trusted", "loaded", "has_window", "fault"),
+    [
+        (True, 9, True, None),
+        (True, 8, False, None),
+        (False, 9, True, ("handover not saved", logging.INFO, "needs save_decode_cache")),
+        (True, 9, False, ("handover without its window", logging.WARNING, "T37")),
+        (False, 9, False, ("handover without its window", logging.WARNING, "T37")),
+    ],
+)
+def test_a_handover_is_saved_only_if_it_is_trusted_and_whole(*, core, caplog, is_trusted, loaded, has_window, fault):
+    caplog.set_level(logging.INFO, "kvledger")
+    request = core.add(prompt=9, hit=loaded)
+    if not is_trusted:
+        core.side.confirmed.distrust_handover(request)
+    if not has_window:
+        core.tables["r"][1][0] = NO_BLOCK  # the last token attends to positions 3 to 8
+    core.step()
+    assert core.side.confirmed.may_save(request) == (fault is None)
+    assert list(faults(core)) == ([fault[0]] if fault else [])
+    if fault:
+        (line,) = caplog.records
+        assert (line.levelno, fault[2] in line.getMessage()) == (fault[1], True)
 
 
 def run_together(core, tokens, **fields):
