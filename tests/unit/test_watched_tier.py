@@ -8,7 +8,9 @@ from unittest import mock
 
 import pytest
 
+from kvledger.cipher import Cipher
 from kvledger.errors import StoreError
+from kvledger.keys import ENCRYPTED, KeySpace
 from kvledger.mooncake.codes import Code
 from kvledger.observe import metrics
 from kvledger.observe.meter import Meter
@@ -16,7 +18,9 @@ from kvledger.runtime.faults import Faults
 from kvledger.runtime.health import Health
 from kvledger.runtime.silence import SLOWEST_BYTES_PER_S
 from kvledger.runtime.times import ANSWER_SHARE
+from kvledger.secret import Secret
 from kvledger.settings.loading import load_settings
+from kvledger.tiers.encrypted import TierCipher
 from kvledger.tiers.interface import Rows, Stored, Tier
 from kvledger.watched_tier import (
     KEYS_PER_QUESTION,
@@ -27,8 +31,10 @@ from kvledger.watched_tier import (
     WatchedTier,
 )
 from tests.support.clock import FakeClock
+from tests.support.dict_tier import DictTier
 from tests.support.limits import HANG_S
 from tests.support.processes import wait_until
+from tests.support.secret_files import FIRST
 
 SIZE = 4
 PLACE = "shelf_dir = /shelf"
@@ -504,3 +510,16 @@ def test_an_old_store_takes_no_writes_and_that_is_no_problem(watched):
     tier = watched(name="old store", is_disk=False, is_writable=False)
     tier.start()
     assert (tier.problem(writes=True), tier.breakers()) == (None, {})
+
+
+def test_with_a_cipher_the_tier_sees_only_encrypted_bytes():
+    space, tier, plain = (
+        KeySpace(namespace="n", format=ENCRYPTED, secrets=(Secret(FIRST),)),
+        DictTier("dict"),
+        b"plain KV",
+    )
+    watched = WatchedTier(tier, load_settings({}, {}), Faults("rank"), Meter(), cipher=TierCipher(Cipher(space)))
+    key, rows = space.object_key(shard=0, name=b"h"), Rows(memoryview(bytearray(256)), 256, len(plain))
+    watched.write([Stored(key, memoryview(bytearray(plain)), len(plain))], durable=False)
+    assert plain not in tier.objects[key]
+    assert (watched.read([key], rows), rows.row(0)[: len(plain)]) == ([len(plain)], plain)

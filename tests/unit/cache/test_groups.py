@@ -10,6 +10,7 @@ from vllm.config import ModelConfig, ParallelConfig, PoolerConfig
 
 from kvledger.cache.groups import Group, GroupPlan
 from kvledger.cache.layers import PLACE_BYTES, stored_layers
+from kvledger.cache.packed_size import packed_bytes
 from kvledger.cache.plan import plan_groups
 from kvledger.errors import UnsupportedError
 from kvledger.identity.names import group_names, piece_names
@@ -317,6 +318,12 @@ def test_a_group_with_more_copies_has_fewer_objects():
     assert (each_rank.group_replicas, each_rank.num_shards, each_rank.stored_bytes) == ((), 12, 1200)
     assert [type(number) for number in (plan.group_replicas[0][1], plan.stored_bytes)] == [int, int]
     assert (replace(plans.make_plan(), shard_bytes=100).stored_bytes, replace(plan, groups=()).stored_bytes) == (100, 0)
+
+
+def test_attention_is_packed_and_a_recurrent_state_is_not():
+    attention, state = plans.full(), replace(plans.sliding(), recurrent=True)
+    sizes = [replace(plans.make_plan(one), shard_bytes=1000, packs=True).stored_bytes for one in (attention, state)]
+    assert sizes == [packed_bytes(1000), 1000] != [1000, 1000]
 
 
 def test_only_a_group_that_reads_the_last_window_depends_on_the_request():

@@ -389,6 +389,27 @@ def test_old_media_stop_a_requests_saves_without_a_warning(core, caplog):
     assert [record.levelname for record in caplog.records if "encoded media" in record.message] == ["INFO"]
 
 
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_nan_in_an_output_refuses_the_save_of_that_step(core, caplog, has_finished):
+    request, sibling, healthy = (core.add(name) for name in ("r", "sibling", "healthy"))
+    (job,) = core.schedule(request, 6)
+    if has_finished:
+        core.finish(request)
+    assert core.side.confirmed.computed_nan({"r", "sibling"}) == [job.job_id]
+    assert (may_save(core, sibling, healthy), faults(core)) == ([False, True], {"NaN in KV": 2})
+    assert [line.levelname for line in caplog.records if "the model's output holds NaN" in line.message] == ["ERROR"]
+
+
+def test_a_block_with_nan_is_the_last_to_be_reused():
+    core = Core(WINDOW, may_save=False)
+    block = promise(core, writer := core.add())
+    core.schedule(writer, 6)
+    core.side.confirmed.computed_nan({"r"})
+    core.step()
+    core.finish(writer)
+    assert core.new_blocks(core.pool.get_num_free_blocks())[-1] == block
+
+
 def test_nan_evicts_pinned_blocks_and_stops_a_request_that_has_only_hit_them(core):
     block = promise(core, writer := core.add())
     (job,) = core.schedule(writer, 6)
