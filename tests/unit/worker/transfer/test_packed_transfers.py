@@ -39,7 +39,7 @@ from tests.support.ciphers import decrypted_bytes, name_of
 from tests.support.samples import sample
 from tests.support.secret_files import FIRST
 from tests.support.watched import for_rank
-from tests.unit.worker.ranks import PASSED, SETTINGS, Rank
+from tests.unit.worker.ranks import PASSED, SETTINGS, Rank, before
 
 SECRET = Secret(FIRST)
 BLOCKS = (5, 2, 7, 4, 1, 6, 3, 0)
@@ -298,7 +298,7 @@ def test_a_damaged_object_reaches_no_block_and_is_removed(tmp_path, shards, sour
 def test_what_an_earlier_load_left_in_a_row_does_not_hide_a_damaged_object(tmp_path, size):
     (stored, _), earlier, reader, key = saved("plain", 1), PackingRank(), PackingRank(), "kvl6@n.e@r0of1@g0@00"
     assert earlier.load("store", stored, stored, tmp_path, of=1) == DONE
-    reader.staging.buffer.copy_(earlier.staging.buffer)
+    before(reader.staging, "take", lambda: reader.staging.buffer.copy_(earlier.staging.buffer))  # for each batch
     stored[key] = DAMAGES["an end"](stored[key], None)[:size]
     assert reader.load("store", stored, stored, tmp_path, of=1) == [(Result.FAILED, (7,))]
     assert key not in reader.backend.objects
