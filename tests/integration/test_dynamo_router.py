@@ -141,8 +141,8 @@ def test_dynamo_chooses_the_engine_whose_store_has_the_prompt(dynamo):
 
 def test_a_lost_block_ends_the_credit_until_it_is_saved_again(dynamo):
     engine = only_in_the_store(dynamo.local_engine(local_kv_events=True))
-    lost = bytes(engine.requests["first"].block_hashes[2])
-    assert engine.clients["rank0"].remove([key for key in engine.stored_keys() if lost.hex() in key]) == [0]
+    lost = engine.requests["first"].block_hashes[2].hex()
+    assert engine.clients["rank0"].remove(engine.names_of(key for key in engine.plain_keys() if lost in key)) == [0]
     assert dynamo.credit(engine) == (0, 5), "the engine has not looked yet"
     assert engine.serve_with("only loads", PROMPT, options={"store": False}) == 2 * BLOCK
     evict_from_vllm(engine)
@@ -175,9 +175,9 @@ def test_with_a_shared_store_an_engine_gets_credit_when_it_has_used_the_blocks(d
 
 def test_blocks_on_the_disk_keep_their_credit(dynamo, folder):
     engine = only_in_the_store(dynamo.local_engine(local_kv_events=True, disk_dir=str(folder.root)))
-    keys = list(engine.stored_keys())
+    keys = engine.plain_keys()
     wait_until(lambda: all(folder.has_each(keys)))
-    assert engine.clients["rank0"].remove(keys) == [0] * 5
+    assert engine.clients["rank0"].remove(engine.stored_keys()) == [0] * 5
     assert engine.serve("again", [*PROMPT, 7]) == 5 * BLOCK
     evict_from_vllm(engine)
     assert dynamo.credit(engine) == (0, 5)
