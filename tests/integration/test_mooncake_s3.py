@@ -74,7 +74,9 @@ def await_objects(engine, bucket):
     hashes = [one.hex() for one in list(engine.requests.values())[-1].block_hashes]
 
     def names():
-        return [name for name in bucket.names() if any(one in name for one in hashes)]
+        keys = [key for key in engine.plain_keys() if any(one in key for one in hashes)]
+        hidden = [name.rpartition("@")[2] for name in engine.names_of(keys)]
+        return [name for name in bucket.names() if any(one in name for one in hidden)]
 
     wait_until(lambda: len(names()) == BLOCKS, pause_s=0.2)
     return names()
