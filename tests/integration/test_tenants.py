@@ -91,8 +91,14 @@ def test_a_tenant_hits_its_objects_and_files_of_0_8_only_on_request(tenants, tmp
     with tenants.client("a") as client:
         assert all(put_bytes(client, [key], bytes.fromhex(data)) == [0] for key, data in old["objects"].items())
     with fleet(tenants, tmp_path, "") as start:
-        assert serve_all(start(**facts, role="kv_consumer"), [OLD_PROMPT]) == [0]
-        from_memory = start(**facts, role="kv_consumer", read_tenantless=True)
+        as_before = facts
+        if kind != "encrypted":  # these objects are lost to an engine that encrypts, as the changelog says
+            refusal = command(tenants, "a", "secret", "adopt")
+            assert (refusal.exit_code, "cannot be converted" in " ".join(refusal.output.split())) == (1, True)
+            assert serve_all(start(**facts, role="kv_consumer", read_tenantless=True), [OLD_PROMPT]) == [0]
+            as_before = facts | {"store_secret": "off"}
+        assert serve_all(start(**as_before, role="kv_consumer"), [OLD_PROMPT]) == [0]
+        from_memory = start(**as_before, role="kv_consumer", read_tenantless=True)
         assert serve_all(from_memory, [OLD_PROMPT]) == [HIT]
         empty_memory(from_memory)
 
