@@ -6,6 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from unittest import mock
 
+import msgspec
 import torch
 from vllm import SamplingParams
 from vllm.v1.request import Request, RequestStatus
@@ -78,7 +79,8 @@ class Outcome:
 
     @classmethod
     def parse(cls, fields):
-        return cls(**fields | {"requests": [Served(**one) for one in fields["requests"]]})
+        """An earlier commit's outcome may have fields that no rule reads any more."""
+        return msgspec.convert(fields, cls)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ from bench.simulated.link import STAGING_TOKENS
 from kvledger.scheduler.lookup.look_ahead import Reach
 from kvledger.vllm_glue.free_queue import FreeQueue
 from tests.simulated.differential import search
-from tests.simulated.differential.engine import running_store
+from tests.simulated.differential.engine import Outcome, Served, running_store
 from tests.simulated.differential.rules import CROWDED, LATE_SAVE, PINNED_END, SWAP
 from tests.simulated.differential.workloads import (
     COLD,
@@ -324,3 +324,9 @@ def test_write_back_adds_no_preemption_when_answers_outgrow_the_cache(store):
     assert not comparison.losses()
     assert 0 < comparison.ours.preemptions <= comparison.plain[0].preemptions
     assert comparison.ours.loaded_back > 0
+
+
+def test_an_earlier_commits_outcome_may_have_fields_that_are_gone():
+    """0.9.0 notes `asked_s`."""
+    fields = {"requests": [{"place": 0, "asked_s": 0.5, "saved": 64}], "end_s": 2.0, "steps": [[0.0, 2.0]]}
+    assert Outcome.parse(fields) == Outcome([Served(place=0, saved=64)], end_s=2.0, steps=[(0.0, 2.0)])
