@@ -10,6 +10,7 @@ import pytest
 from vllm.lora.request import LoRARequest
 
 from kvledger.vllm_glue import empty_steps, reach
+from kvledger.vllm_glue.empty_steps import RESET_WAIT_S
 from kvledger.vllm_glue.engine import Engine
 from kvledger.vllm_glue.patches import Events
 from kvledger_conformance.engine.compat import STATE
@@ -174,6 +175,40 @@ def test_a_reset_makes_empty_steps_while_a_transfer_holds_blocks(start):
     with mock.patch.object(engine.connector, "has_pending_push_work", side_effect=lambda: bool(held)):
         assert engine.core.reset_prefix_cache()
     assert {output.total_num_scheduled_tokens for (output,) in arguments_of(engine.heard.step_ended)} == {0}
+
+
+@pytest.mark.parametrize(
+    ("job_s", "backlog_s", "succeeds", "waited_s"),
+    [
+        pytest.param(1, 5, True, 5, id="a healthy backlog"),
+        pytest.param(3, 5, False, 2, id="a store that hangs"),
+        pytest.param(1, 100, False, 30, id="a store that crawls"),
+    ],
+)
+def test_a_reset_waits_while_jobs_keep_ending(start, monkeypatch, job_s, backlog_s, succeeds, waited_s):
+    """Each step takes a second."""
+    engine = start()
+    engine.serve("a", PROMPT)
+    assert engine.heard.ended_jobs() == engine.connector.snapshot()["store_jobs"]["done"] > 0
+    held = engine.pool.get_new_blocks(1)
+
+    def now_s():
+        return engine.heard.step_ended.call_count
+
+    def holds_blocks():
+        if held and now_s() >= backlog_s:
+            engine.pool.free_blocks([held.pop()])
+        return bool(held)
+
+    monkeypatch.setattr(empty_steps, "RESET_WAIT_S", RESET_WAIT_S)
+    monkeypatch.setattr(empty_steps, "running_time", now_s)
+    engine.heard.reset_mock()
+    engine.heard.holds_blocks.side_effect = holds_blocks
+    engine.heard.ended_jobs.side_effect = lambda: now_s() // job_s
+    with mock.patch.object(engine.connector, "has_pending_push_work", side_effect=lambda: bool(held)):
+        assert engine.core.reset_prefix_cache() is succeeds
+    assert waited_s <= now_s() <= waited_s + 1  # a step may be in flight
+    engine.pool.free_blocks(held)
 
 
 def test_a_stopped_queue_admits_nobody_for_one_step_and_running_requests_go_on(start):

@@ -199,6 +199,7 @@ class SchedulerSide:
         )
         self._polled_parts = tuple(part for part in parts if part is not None)
         """The parts that are asked for work. `test_quiet_steps.py` fails if one is missing here."""
+        self._ended_jobs = 0
         events = Events(
             pool=self.confirmed if plan.groups else None,
             computed_nan=self._saves.computed_nan,
@@ -209,6 +210,7 @@ class SchedulerSide:
             after_rank_call=self._weights.ranks_called,
             needs_step=lambda: self.confirmed.marks.owes_verdicts,
             holds_blocks=self.holds_blocks,
+            ended_jobs=lambda: self._ended_jobs,
             free_queue=self._write_back.queue if self._write_back else None,
         )
         engine.listen(events)
@@ -547,6 +549,7 @@ class SchedulerSide:
         return released
 
     def _settle(self, settled: Settled) -> None:
+        self._ended_jobs += 1
         if settled.job.kind is Kind.LOAD:
             self._loaded(settled)
             return

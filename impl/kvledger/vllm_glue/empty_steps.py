@@ -11,7 +11,9 @@ from kvledger.runtime.clock import running_time
 from kvledger.vllm_glue.patches import Events, without_owner
 
 RESET_WAIT_S = 2.0
-"""A healthy copy takes milliseconds. The engine takes no request meanwhile, so it does not wait long for a store that hangs."""
+"""The longest wait for the next job to end. The engine takes no request meanwhile, so it soon gives up a store that hangs."""
+LONGEST_RESET_WAIT_S = 30.0
+"""After a batch of long prompts, even a healthy store needs several seconds for the remaining saves."""
 BETWEEN_STEPS_S = 0.001
 
 
@@ -21,7 +23,7 @@ def has_own_process(core: Any) -> bool:
 
 
 class EmptySteps:
-    """A patch for vLLM's EngineCore `core`, which asks `Events.needs_step` and `Events.holds_blocks`."""
+    """A patch for vLLM's EngineCore `core`, which asks `Events.needs_step`, `holds_blocks` and `ended_jobs`."""
 
     def __init__(self, core: Any, listeners: list[Events], steps_in_flight: int, steps_alone: bool) -> None:
         self._core: Any = weakref.proxy(core)
@@ -60,16 +62,22 @@ class EmptySteps:
         """With a connector, a step in flight keeps its blocks, too (contract G10)."""
         return any(events.holds_blocks() for events in self._listeners) or bool(self._core.batch_queue)
 
+    def _ended_jobs(self) -> int:
+        return sum(events.ended_jobs() for events in self._listeners)
+
     def _step_while_busy(self) -> None:
         from vllm.v1.core.sched.interface import PauseState
 
         scheduler = self._core.scheduler
         pause_state = scheduler.pause_state
-        deadline = running_time() + RESET_WAIT_S
+        began_at = progress_at = running_time()
         scheduler.set_pause_state(PauseState.PAUSED_ALL)  # no further request may compute
         try:
-            while self._is_busy() and running_time() < deadline:
+            while self._is_busy() and running_time() < min(progress_at + RESET_WAIT_S, began_at + LONGEST_RESET_WAIT_S):
+                ended = self._ended_jobs()
                 self._step()
+                if self._ended_jobs() > ended:
+                    progress_at = running_time()
         finally:
             scheduler.set_pause_state(pause_state)
 

@@ -48,6 +48,8 @@ class Events(NamedTuple):
     """Asked after the last request of an engine inside the calling program."""
     holds_blocks: Callable[[], bool]
     """Asked before a reset, which waits while this is true."""
+    ended_jobs: Callable[[], int]
+    """How many saves and loads have ended so far. The reset gives up if this stops growing."""
     free_queue: FreeQueue | None = None
     """Hears of each block that leaves vLLM's free queue. Only write-back needs this."""
 
