@@ -108,9 +108,9 @@ class Fleet:
 
 
 @contextlib.contextmanager
-def running_fleet(side: str, setup: FleetSetup, *, evicts_as: str | None = None) -> Iterator[Fleet]:
-    """The connector has its default settings, and so has its master, unless that `evicts_as` another side's master."""
-    with simulated_store(evicts_as or side, (setup.store_gib << 30) // SHRINK) as store:
+def running_fleet(side: str, setup: FleetSetup) -> Iterator[Fleet]:
+    """The connector has its default settings, and so has its master."""
+    with simulated_store(side, (setup.store_gib << 30) // SHRINK) as store:
         settings = store.settings_for(side)
         engines = [
             SimulatedEngine(side, setup.shape, TIMES, Clock(), grouped_memory, **settings) for _ in range(setup.engines)

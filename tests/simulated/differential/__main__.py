@@ -97,7 +97,7 @@ def play_fleet(seed, began, counts, *, shows):
     for traffic, rates in zip(traffics, fleets.compare(setup, traffics, always_repeats=shows), strict=True):
         counts["traffics of fleets"] += 1
         leads.append(rates.lead)
-        kind = "FINDING, fleet" if rates.is_finding else "known loss, fleet" if rates.is_loss else ""
+        kind = "FINDING, fleet" if rates.is_loss else ""
         print(f"  {kind}{': ' * bool(kind)}{rates} ({traffic})", flush=True)
         if kind:
             counts[kind] += 1

@@ -1,15 +1,12 @@
 """Draws fleets of engines on one store that evicts, and judges kvledger's hit rate by the in-tree connector's."""
 
-import contextlib
 import random
 from dataclasses import dataclass, field
-from functools import partial
 from statistics import median
 
 from bench.fleets import traffic
 from bench.fleets.fleet import TOKEN_KIB, FleetSetup, running_fleet
 from bench.harness import IN_TREE, KVLEDGER
-from kvledger.mooncake.codes import is_no_space
 
 TRAFFICS = 3
 """Of one seed. They share their engines."""
@@ -50,8 +47,6 @@ class HitRates:
 
     ours: list[float] = field(default_factory=list)
     in_tree: list[float] = field(default_factory=list)
-    control: list[float] = field(default_factory=list)
-    """Only after a loss: the in-tree connector on `control_fleet`."""
 
     @property
     def lead(self):
@@ -61,14 +56,8 @@ class HitRates:
     def is_loss(self):
         return median(self.ours) < min(self.in_tree) - TOLERANCE
 
-    @property
-    def is_finding(self):
-        """A loss is known if kvledger is within the tolerance of the control."""
-        return self.is_loss and (not self.control or median(self.ours) < min(self.control) - TOLERANCE)
-
     def __str__(self):
-        control = f"; the control hits {_percent(self.control)}" if self.control else ""
-        return f"kvledger hits {_percent(self.ours)}, and the in-tree connector {_percent(self.in_tree)}{control}"
+        return f"kvledger hits {_percent(self.ours)}, and the in-tree connector {_percent(self.in_tree)}"
 
 
 def _percent(rates):
@@ -111,31 +100,4 @@ def compare(setup, traffics, *, always_repeats=False):
             if rates.is_loss or always_repeats:
                 rates.ours += map(ours.play, repeats)
                 rates.in_tree += map(in_tree.play, repeats)
-            if rates.is_loss:
-                with control_fleet(setup) as control:
-                    rates.control += map(control.play, [asks, *repeats])
             yield rates
-
-
-@contextlib.contextmanager
-def control_fleet(setup):
-    """The in-tree connector with kvledger's room in the store. Like kvledger, it repeats a put that a full store refuses."""
-    with running_fleet(IN_TREE, setup, evicts_as=KVLEDGER) as fleet:
-        for engine in fleet.engines:
-            service = engine.ranks[0].connector_worker.kv_send_thread.store_service
-            service.put = partial(_put_patiently, service.put, fleet.store)
-        yield fleet
-
-
-def _put_patiently(put, store, keys, addresses, sizes, config):
-    """Puts the refused objects again after each eviction, until an eviction makes no room."""
-    codes = list(put(keys, addresses, sizes, config))
-    left = range(len(keys))
-    while left := [at for at in left if is_no_space(codes[at])]:
-        store.await_eviction()
-        again = put(*([values[at] for at in left] for values in (keys, addresses, sizes)), config)
-        if all(map(is_no_space, again)):
-            break
-        for at, code in zip(left, again, strict=True):
-            codes[at] = code
-    return codes

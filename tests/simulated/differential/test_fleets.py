@@ -15,7 +15,7 @@ from tests.support.releases import since
 pytestmark = [since(36), pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")]
 SEED = 2
 """If long prompts got leases, four engines would keep each other's prompts out of the store with this seed."""
-SEED_OF_KNOWN_LOSS = 338169856
+SEED_OF_REFUSED_SAVES = 338169856
 """In its first traffic, the in-tree connector happens to gain from the saves that the store refuses."""
 
 
@@ -41,27 +41,11 @@ def test_a_prompt_that_one_engine_serves_from_its_own_cache_stays_in_the_store_f
         assert fleet.play(sorted(asks)) == pytest.approx(100 * 2048 / 2056)
 
 
-@pytest.fixture(scope="module")
-def known_loss():
-    setup, traffics = fleets.draw(SEED_OF_KNOWN_LOSS)
+@pytest.mark.deep
+def test_a_store_that_refuses_saves_costs_no_more_hits_than_with_the_in_tree_connector():
+    setup, traffics = fleets.draw(SEED_OF_REFUSED_SAVES)
     (rates,) = fleets.compare(setup, traffics[:1])
-    return rates
-
-
-@pytest.mark.deep
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="a known loss; once it is gone, delete the control")
-def test_the_known_loss_is_gone(known_loss):
-    assert not known_loss.is_loss, str(known_loss)
-
-
-@pytest.mark.deep
-def test_the_known_loss_is_no_finding(known_loss):
-    assert not known_loss.is_finding, str(known_loss)
-
-
-@pytest.mark.parametrize(("control", "is_finding"), [([], True), ([50.0], True), ([46.0], False)])
-def test_a_loss_is_known_only_if_the_control_loses_too(control, is_finding):
-    assert fleets.HitRates([45.0], [50.0], control).is_finding is is_finding
+    assert not rates.is_loss, str(rates)
 
 
 @pytest.mark.parametrize(
