@@ -5,19 +5,23 @@ import os
 import subprocess
 import sys
 import uuid
+from itertools import pairwise
 from pathlib import Path
+from statistics import median
 
 import pytest
 
 from tests.support.processes import processes_with
-from tests.support.starts import starts
+from tests.support.starts import PER_STORE, starts
 
 PROCESSES = 8
 """At once: most of an engine's end is Mooncake's, which sleeps for a second or two."""
 SETTLED = 25
 """Engines after which a process has all that it keeps: modules, arenas of the allocator."""
 MOST_KIB = 50
-"""More memory after an engine than before it; 11 were measured, nearly all of it free memory of the allocator."""
+"""More memory after an engine than before it. The median of the stores counts, because a leak recurs with each."""
+LATE = {"threads": 4, "files": 4}
+"""Mooncake starts some threads at their first use, which may be late. A leak of one for each store would add ten."""
 MARK = "KVLEDGER_TEST_RUN"
 
 
@@ -46,11 +50,12 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
     try:
         for child in children:
             had = [json.loads(line) for line in child.communicate()[0].splitlines()]
-            assert (child.returncode, len(had)) == (0, count // PROCESSES)
+            assert (child.returncode, len(had)) == (0, count // PROCESSES + 1)
+            sizes = [one.pop("KiB") for one in had][SETTLED::PER_STORE]
+            grown = median(after - before for before, after in pairwise(sizes)) / PER_STORE
+            print(f"{grown:.1f} KiB more per engine, of {sizes[0]}")
             settled, last = had[SETTLED], had[-1]
-            grown = (last.pop("KiB") - settled.pop("KiB")) / (len(had) - 1 - SETTLED)
-            print(f"{grown:.1f} KiB more per engine, of {had[0]['KiB']}")
-            assert last == settled
+            assert {name: now for name, now in last.items() if now > settled[name] + LATE.get(name, 0)} == {}
             assert grown < MOST_KIB
     finally:
         for child in children:

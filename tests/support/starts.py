@@ -1,9 +1,10 @@
 """Engines that start, work and stop, one after the other in one process, and what the process has afterwards.
 
-`python -m tests.support.starts FOLDER COUNT` prints what it had after each, one JSON object a line.
+`python -m tests.support.starts FOLDER COUNT` prints what it had after each, and in the end, one JSON object a line.
 """
 
 import contextlib
+import ctypes
 import gc
 import json
 import os
@@ -12,15 +13,22 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
+
 from kvledger.local_store.attachment import running_local_store
 from tests.support.live import PROMPT, live_engine, on_embedded
+from tests.support.processes import wait_until
 
 PER_STORE = 10
 """Engines that share a store before it ends, too."""
+POOLED_S = 300
+"""Mooncake's pool keeps its connections to an ended master for a minute or two."""
+_trim = ctypes.CDLL(None).malloc_trim
 
 
 def possessions() -> dict[str, int]:
     """Of this process: threads, open files and sockets, child processes, shared memory, and its own memory in KiB."""
+    _trim(0)  # the holes in glibc's heap grow by about 250 KiB with each engine, but are free memory
     own = Path("/proc/self")
     status = (own / "status").read_text()
     children = []
@@ -55,3 +63,5 @@ if __name__ == "__main__":
     gc.freeze()  # vLLM's million objects stay
     for had in starts(Path(sys.argv[1]), int(sys.argv[2])):
         print(json.dumps(had), flush=True)
+    wait_until(lambda: not psutil.Process().net_connections("tcp"), POOLED_S, pause_s=1.0)
+    print(json.dumps(possessions()), flush=True)
