@@ -5,21 +5,19 @@ import os
 import subprocess
 import sys
 import uuid
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
 
 import pytest
 
 from tests.support.processes import processes_with
-from tests.support.starts import PER_STORE, starts
+from tests.support.starts import starts
 
 PROCESSES = 8
 """At once: most of an engine's end is Mooncake's, which sleeps for a second or two."""
 SETTLED = 25
 """Engines after which a process has all that it keeps: modules, arenas of the allocator."""
 MOST_KIB = 50
-"""More memory after an engine than before it. The median of the stores counts, because a leak recurs with each."""
+"""More memory after an engine than before it."""
 LATE = {"threads": 4, "files": 4}
 """Mooncake starts some threads at their first use, which may be late. A leak of one for each store would add ten."""
 MARK = "KVLEDGER_TEST_RUN"
@@ -51,10 +49,9 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
         for child in children:
             had = [json.loads(line) for line in child.communicate()[0].splitlines()]
             assert (child.returncode, len(had)) == (0, count // PROCESSES + 1)
-            sizes = [one.pop("KiB") for one in had][SETTLED::PER_STORE]
-            grown = median(after - before for before, after in pairwise(sizes)) / PER_STORE
-            print(f"{grown:.1f} KiB more per engine, of {sizes[0]}")
             settled, last = had[SETTLED], had[-1]
+            grown = (last.pop("KiB") - settled.pop("KiB")) / (len(had) - 1 - SETTLED)
+            print(f"{grown:.1f} KiB more per engine, of {had[0]['KiB']}")
             assert {name: now for name, now in last.items() if now > settled[name] + LATE.get(name, 0)} == {}
             assert grown < MOST_KIB
     finally:
@@ -67,4 +64,5 @@ def test_a_thousand_starts_and_stops_leave_nothing(tmp_path: Path) -> None:
     of_multiprocessing = ("sem.mp-", "psm_")  # kvledger does not use that module, but other tests may run meanwhile
     assert [name for name in new if not name.startswith(of_multiprocessing)] == []
     kept = {path.name for folder in tmp_path.glob("[0-9]*") for path in folder.iterdir()}
-    assert kept <= {"lock", "daemon.log"}, "the log of the last start, and the lock's file, stay"
+    (model,) = {name for name in kept if name.startswith("model-")}
+    assert kept <= {"lock", "daemon.log", "kvledger-store-secret", model}, "docs/internals/formats.md lists what stays"

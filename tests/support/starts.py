@@ -23,12 +23,21 @@ PER_STORE = 10
 """Engines that share a store before it ends, too."""
 POOLED_S = 300
 """Mooncake's pool keeps its connections to an ended master for a minute or two."""
-_trim = ctypes.CDLL(None).malloc_trim
+
+
+class _HeapFigures(ctypes.Structure):
+    """glibc's `struct mallinfo2`."""
+
+    _fields_ = (("before", ctypes.c_size_t * 8), ("free_bytes", ctypes.c_size_t), ("behind", ctypes.c_size_t))
+
+
+_heap_figures = ctypes.CDLL(None).mallinfo2
+_heap_figures.restype = _HeapFigures
 
 
 def possessions() -> dict[str, int]:
-    """Of this process: threads, open files and sockets, child processes, shared memory, and its own memory in KiB."""
-    _trim(0)  # the holes in glibc's heap grow by about 250 KiB with each engine, but are free memory
+    """Of this process: threads, open files and sockets, child processes, shared memory, and its used memory in KiB."""
+    free_kib = _heap_figures().free_bytes >> 10  # the holes in glibc's heap grow by about 250 KiB with each engine
     own = Path("/proc/self")
     status = (own / "status").read_text()
     children = []
@@ -40,7 +49,7 @@ def possessions() -> dict[str, int]:
         "files": len(os.listdir(own / "fd")),
         "children": len(children),
         "shared": len(re.findall(r"/dev/shm|/memfd:|/SYSV", (own / "maps").read_text())),
-        "KiB": int(re.findall(r"RssAnon:\s+(\d+)", status)[0]),
+        "KiB": int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) - free_kib,
     }
 
 
