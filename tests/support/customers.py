@@ -3,7 +3,7 @@
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
-from kvledger.keys import SIGNAL_GROUP, group_in
+from kvledger.keys import SIGNAL_GROUP, TEST_GROUP, group_in
 from kvledger.mooncake.master_http import list_keys
 from tests.support.live import PROMPT
 from tests.support.processes import wait_until
@@ -42,8 +42,8 @@ def await_first_reading(engine):
 
 
 def in_memory(store):
-    """All keys but the signals."""
-    return {key for key in list_keys(store.metrics_port) if group_in(key) != SIGNAL_GROUP}
+    """All keys but the signals, and the short-lived objects with which an engine tests the store."""
+    return {key for key in list_keys(store.metrics_port) if group_in(key) not in (SIGNAL_GROUP, TEST_GROUP)}
 
 
 def in_files(folder):
