@@ -169,7 +169,8 @@ def test_a_get_that_is_larger_than_the_owners_buffer_arrives(host):
 def test_a_removal_fails_while_files_remain_and_its_remedy_removes_them(host, command):
     label = Label(customer_of("a"))
     keys = KeySpace(namespace="ns").object_keys(shard=0, names=[b"a" + label.suffix, b"b" + label.suffix])
-    host.start()
+    # Mooncake 0.3.15 deletes the files of removed objects a little later, unless the store ends first.
+    host.start({"MOONCAKE_OFFLOAD_RECLAIM_INTERVAL_SECONDS": "3600"})
     memory = ctypes.create_string_buffer(4096)
     assert host.objects().client.put(keys, [[ctypes.addressof(memory)]] * 2, [[4096]] * 2) == [0, 0]
     wait_until(lambda: read_space(host.values["master_http"]).used.get("disk") == 2 * 4096)
