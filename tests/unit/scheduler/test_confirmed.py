@@ -400,6 +400,13 @@ def test_nan_in_an_output_refuses_the_save_of_that_step(core, caplog, has_finish
     assert [line.levelname for line in caplog.records if "the model's output holds NaN" in line.message] == ["ERROR"]
 
 
+def test_nan_refuses_the_save_of_a_request_that_was_admitted_again_before_the_output(core):
+    (job,) = core.schedule(request := core.add(), 6)
+    core.preempt(request)
+    core.admit(request, hit=0)
+    assert core.side.confirmed.computed_nan({"r"}) == [job.job_id]
+
+
 def test_a_block_with_nan_is_the_last_to_be_reused():
     core = Core(WINDOW, may_save=False)
     block = promise(core, writer := core.add())
