@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from tests.support.printed import ROOT
+from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.deep, pytest.mark.timeout(5400)]
 
@@ -43,11 +44,19 @@ def ask(terminal):
     return json.loads(terminal.run(REQUEST))["choices"][0]["text"]
 
 
-def serve_and_ask(terminal, line):
-    """Start a server, ask, wait for the log line and stop the server. Returns the answer and the server's log."""
+def has_all_files(terminal):
+    """Whether `kvledger keys` shows as many files as objects."""
+    (row,) = json.loads(terminal.run("kvledger keys --json"))["namespaces"]
+    return row["files"] == row["objects"]
+
+
+def serve_and_ask(terminal, line, *, adds_disk=False):
+    """Start a server, ask, wait as the README says, and stop the server. Returns the answer and the server's log."""
     with terminal.serving(line) as server:
         answer = ask(terminal)
         server.await_output(FIGURES)
+        if adds_disk:
+            wait_until(lambda: has_all_files(terminal), 120.0)
     if "=auto" not in line:  # on a CPU, the engine's own cache may leave too little memory for such a store
         assert re.findall(r"(?:WARNING|ERROR).*kvledger.*", server.output()) == []
     return answer, server.output()
@@ -114,7 +123,7 @@ def test_the_start_in_its_order_and_then_a_clear_that_is_final(terminal):
         server.await_output(f"{FIGURES}hit_tokens=320, .*from_store_memory=320")
         watch_until(second_terminal, r"96\.1")
 
-    third, _ = serve_and_ask(terminal, SERVE_WITH_DISK)
+    third, _ = serve_and_ask(terminal, SERVE_WITH_DISK, adds_disk=True)
     assert len(files(terminal)) == PROMPT_BLOCKS
     terminal.run("kvledger store stop")
     from_disk, log = serve_and_ask(terminal, SERVE_WITH_DISK)
@@ -137,7 +146,7 @@ def test_the_start_in_its_order_and_then_a_clear_that_is_final(terminal):
 def test_the_commands_for_a_gpu_hit_from_memory_and_from_disk(terminal):
     terminal.use_the_environment_of_the_tests()
     first, _ = serve_and_ask(terminal, SERVE_ON_GPU)
-    second, log = serve_and_ask(terminal, SERVE_ON_GPU_WITH_DISK)
+    second, log = serve_and_ask(terminal, SERVE_ON_GPU_WITH_DISK, adds_disk=True)
     assert re.search(r"from_store_memory=[1-9]", log)
     terminal.run("kvledger store stop")
     third, log = serve_and_ask(terminal, SERVE_ON_GPU_WITH_DISK)
