@@ -20,7 +20,7 @@ from vllm.config import get_current_vllm_config_or_none
 
 from kvledger import model_names
 from kvledger.assembly import Parts
-from kvledger.cache.floats import has_bf16_kv, plain_floats
+from kvledger.cache.floats import plain_floats
 from kvledger.cache.kernel_blocks import check_kernel_blocks, ordered_groups
 from kvledger.cache.plan import plan_groups, plan_nothing
 from kvledger.cache.shared_heads import give_up_sharing, share_heads
@@ -28,6 +28,7 @@ from kvledger.cache.token_data import allows_loads
 from kvledger.errors import UnsupportedError
 from kvledger.identity.agreement import agreed_facts
 from kvledger.identity.foreign_code import code_facts
+from kvledger.identity.formats import has_bf16_kv
 from kvledger.identity.model import override_facts
 from kvledger.identity.namespace import build_keys, engine_facts
 from kvledger.identity.ranks import Ranks
@@ -339,8 +340,9 @@ class Sides:
 
     def _expects_packing(self) -> bool:
         """Only estimates of sizes depend on this. They assume that the ranks have this host's kind of processor."""
-        is_wanted = self.keys.format in (PACKED, ENCRYPTED) and self.settings.compression != "off"
-        return is_wanted and has_bf16_kv(self._vllm_config) and can_pack(self._plan.shard_bytes)
+        if self.keys.format not in (PACKED, ENCRYPTED) or self.settings.compression == "off":
+            return False
+        return has_bf16_kv(self._vllm_config, self._facts["cache"]["formats"]) and can_pack(self._plan.shard_bytes)
 
     def _build_keys(self) -> KeySpace:
         if self._moves_nothing:

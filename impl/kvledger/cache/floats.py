@@ -29,12 +29,6 @@ class Floats(NamedTuple):
     """The bytes of a recurrent state within its page. None for attention, whose numbers fill the page."""
 
 
-def has_bf16_kv(vllm_config: "VllmConfig") -> bool:
-    """Whether attention keeps its KV as bf16. The scheduler and all pipeline stages get the same answer."""
-    name = vllm_config.cache_config.cache_dtype
-    return bool(name == "bfloat16" or (name == "auto" and vllm_config.model_config.dtype == torch.bfloat16))
-
-
 def plain_floats(vllm_config: "VllmConfig", kv_cache_config: "KVCacheConfig") -> dict[str, Floats]:
     """By layer, in the model's order. A draft's layers are left out, because a draft need not write each token's KV."""
     specs = layer_specs(kv_cache_config)

@@ -6,6 +6,8 @@ format share. An engine has a fact only if its cache could have a second format.
 
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from kvledger.vllm_glue.compat import draft_has_kv, has_byte_cache
 
 if TYPE_CHECKING:
@@ -38,6 +40,18 @@ def page_formats(vllm_config: "VllmConfig") -> dict[str, Any]:
     if current_platform.is_cuda():
         return facts | _on_cuda({dtype, draft_dtype})
     return facts
+
+
+def has_bf16_kv(vllm_config: "VllmConfig", formats: dict[str, Any]) -> bool:
+    """Whether attention keeps its KV as bf16. `formats` has the `page_formats` that the engine's processes have agreed on.
+
+    A checkpoint can turn the type "auto" into FP8, but only in a process that builds an attention layer. The answer decides
+    the keys, so it must not depend on that.
+    """
+    name = vllm_config.cache_config.cache_dtype
+    is_chosen = name != "auto" and name in _PLAIN
+    is_bf16 = name == "bfloat16" if is_chosen else vllm_config.model_config.dtype == torch.bfloat16
+    return bool(is_bf16 and not formats["dtype"])
 
 
 def fp8_of_other_caches(kv_cache_config: "KVCacheConfig") -> str:

@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from kvledger.cache.floats import has_bf16_kv
 from kvledger.cache.groups import GroupPlan
 from kvledger.cache.kernel_blocks import kernel_block_facts, ordered_groups
 from kvledger.cache.layout_choice import renamed_layouts
 from kvledger.identity import hash_seed
 from kvledger.identity.choices import chosen_facts
-from kvledger.identity.formats import fp8_of_other_caches, page_formats
+from kvledger.identity.formats import fp8_of_other_caches, has_bf16_kv, page_formats
 from kvledger.identity.model import model_facts
 from kvledger.keys import CHECKED, COMPRESSED, ENCRYPTED, PACKED, UNCHECKED, Heads, KeySpace, fingerprint, tenant_tag
 from kvledger.secret import Secret
@@ -230,7 +229,8 @@ def build_keys(
     See `namespace_facts` for `of_ranks`.
     """
     settings = storage.settings
-    facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads, of_ranks=of_ranks)
+    of_engine = of_ranks or engine_facts(vllm_config, settings)
+    facts = namespace_facts(vllm_config, kv_cache_config, plan, settings, heads, of_ranks=of_engine)
     namespace = fingerprint(facts)
     digests = " ".join(f"{name}={fingerprint({name: value})[:8]}" for name, value in facts.items() if value)
     function = str(vllm_config.cache_config.prefix_caching_hash_algo)
@@ -243,7 +243,7 @@ def build_keys(
     )
     logger.debug("kvledger: facts of namespace %s: %s", namespace, json.dumps(facts, default=str))
     group = plan.groups[0].index if len(plan.groups) == 1 else None
-    written, *others = _formats(vllm_config, storage)
+    written, *others = _formats(storage, is_bf16=has_bf16_kv(vllm_config, of_engine["cache"]["formats"]))
     return KeySpace(
         namespace=namespace,
         cache_prefix=settings.cache_prefix,
@@ -260,7 +260,7 @@ def build_keys(
     )
 
 
-def _formats(vllm_config: "VllmConfig", storage: Storage) -> list[int]:
+def _formats(storage: Storage, *, is_bf16: bool) -> list[int]:
     """The format that the engine writes, and then the formats with smaller objects that it also reads."""
     settings = storage.settings
     if settings.secret_file is not None:
@@ -270,6 +270,6 @@ def _formats(vllm_config: "VllmConfig", storage: Storage) -> list[int]:
     if settings.transfer_mode == "direct" and not storage.disk_dir:  # also after an upgrade of the store
         return [CHECKED]
     of_zstd = [COMPRESSED] if settings.compression == "zstd" else []
-    if not has_bf16_kv(vllm_config):
+    if not is_bf16:
         return [CHECKED, *of_zstd]
     return [CHECKED, PACKED] if settings.compression == "off" else [PACKED, *of_zstd]

@@ -214,6 +214,17 @@ def test_the_formats_that_an_engine_writes_and_reads(kv_type, settings, formats)
     assert [form.format for form in keys.forms(1)] == formats
 
 
+@pytest.mark.parametrize(
+    ("own", "of_first_rank", "written"), [("auto", "auto", PACKED), ("fp8", "auto", PACKED), ("auto", "fp8", CHECKED)]
+)
+def test_all_processes_write_one_format_although_a_checkpoint_sets_the_cache_type_in_some(own, of_first_rank, written):
+    """vLLM sets the type when it builds an attention layer. The scheduler builds none, and a pipeline stage may have none."""
+    bf16 = copy.deepcopy(model()[0])
+    bf16.dtype = torch.bfloat16
+    process, rank = (engine(model_config=bf16, cache={"cache_dtype": name}) for name in (own, of_first_rank))
+    assert keys_of(*process, of_ranks=engine_facts(rank[0], Settings())).format == written
+
+
 def test_the_log_has_a_digest_of_each_fact_so_that_engines_can_be_compared(caplog):
     with caplog.at_level(logging.DEBUG, logger="kvledger.identity.namespace"):
         keys = keys_of(*engine())
