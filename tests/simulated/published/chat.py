@@ -22,6 +22,7 @@ from tests.simulated.published.engine import Engine
 from tests.simulated.published.model import Model, as_rank, build_model
 from tests.simulated.published.recipes import IN_TREE, STORE_RECIPES, Recipe, store_part
 from tests.simulated.published.trial import Objects
+from tests.support.secret_files import FIRST, write_secrets
 
 ON_THIS_HOST = {
     "protocol": "tcp",
@@ -75,7 +76,8 @@ def _built(deployment: Deployment, recipe: Recipe, connector: str) -> Iterator[M
             "VLLM_USE_RUST_FRONTEND", None
         )  # no front end runs, so kvledger need not open a port for metrics
         whole = KVTransferConfig(**recipe.with_connector(connector))
-        if connector == NAME:  # the step of the migration guide; otherwise kvledger refuses a MultiConnector
+        if connector == NAME:  # the steps of the migration guide; otherwise kvledger refuses a master and a MultiConnector
+            os.environ["KVLEDGER_STORE_SECRET"] = write_secrets(Path(folder) / "secret", FIRST)
             whole.kv_load_failure_policy = "recompute"
         model = build_model(
             deployment, Path(folder), few_layers=True, kv_transfer_config=whole, **recipe.simulated_flags
