@@ -12,7 +12,7 @@ import pytest
 from kvledger_conformance import __main__ as cli
 from kvledger_conformance.connectors import SHIPPED
 from kvledger_conformance.engine.compat import RELEASE, Shape
-from kvledger_conformance.suite import machines, prose, verdicts
+from kvledger_conformance.suite import machines, overlay, prose, verdicts
 from kvledger_conformance.suite.driver import driving, replay
 from kvledger_conformance.suite.scenarios import PAIR_SCENARIOS
 from tests.conformance.environments import python_with, variables_with
@@ -137,6 +137,7 @@ def test_each_broken_scenario_is_explained():
 
 @pytest.mark.deep
 @pytest.mark.timeout(900)
+@pytest.mark.skipif(not overlay.has_base(), reason="each case has its own release, so one run in .venv is enough")
 @pytest.mark.parametrize(("release", "command"), CONFIRMED)
 def test_real_engines_show_the_bug(release, command):
     call = [python_with(release), "two_engines.py", *command.split()]
