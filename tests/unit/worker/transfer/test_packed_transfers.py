@@ -326,9 +326,13 @@ def test_heads_are_not_collected_if_one_read_of_their_object_fails(block, reads)
 
 def test_a_get_that_may_still_write_outweighs_a_miss_of_the_same_block(tmp_path):
     reader = PackingRank()
-    reader.backend.get = lambda keys, *_: [int(Code.OBJECT_NOT_FOUND), int(Code.TRANSFER_FAIL)] * (len(keys) // 2)
+    codes = itertools.cycle([int(Code.OBJECT_NOT_FOUND), int(Code.TRANSFER_FAIL)])
+    reader.backend.get = lambda keys, *_, **__: [next(codes) for _ in keys]
     ((result, _),) = reader.load("store", {}, {}, tmp_path, of=4)
-    assert result is Result.INDETERMINATE
+    assert (result, sorted(reader.faults.counts())) == (
+        Result.INDETERMINATE,
+        ["get OBJECT_NOT_FOUND", "get TRANSFER_FAIL"],
+    )
 
 
 def test_a_buffer_whose_get_may_still_write_is_not_used_again(tmp_path):
