@@ -76,9 +76,7 @@ def _built(deployment: Deployment, recipe: Recipe, connector: str) -> Iterator[M
             "VLLM_USE_RUST_FRONTEND", None
         )  # no front end runs, so kvledger need not open a port for metrics
         whole = KVTransferConfig(**recipe.with_connector(connector))
-        if (
-            connector == NAME
-        ):  # the steps of the migration guide; otherwise kvledger refuses a master and a MultiConnector
+        if connector == NAME:  # the steps of the migration guide, without which kvledger refuses to start
             os.environ["KVLEDGER_STORE_SECRET"] = write_secrets(Path(folder) / "secret", FIRST)
             whole.kv_load_failure_policy = "recompute"
         model = build_model(
