@@ -20,6 +20,7 @@ from typing import Any
 
 from hypothesis.strategies import SearchStrategy
 
+from harness.children import BOUND_S
 from tests.simulated.generated import draws, lines, share
 from tests.simulated.generated.story import Setup, Turn, as_json
 from tests.simulated.published.catalog import MODELS
@@ -55,10 +56,9 @@ def parse(argv: list[str] | None) -> argparse.Namespace:
 
 
 def ask(trials: Trials, setup: Setup, **arguments: Any) -> dict[str, Any]:
-    """The report of `search.search`."""
-    return trials.ask(
-        "tests.simulated.generated.search:search", setup.deployment, arguments={"setup": as_json(setup), **arguments}
-    )
+    """The report of `search.search`. Each story has a limit of its own, so the limit of the whole search is far higher."""
+    arguments = {"setup": as_json(setup), **arguments}
+    return trials.ask("tests.simulated.generated.search:search", setup.deployment, arguments=arguments, limit_s=BOUND_S)
 
 
 def features(setup: Setup) -> list[str]:

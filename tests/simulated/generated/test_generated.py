@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.children import BOUND_S
 from scripts.selection import seed
 from tests.simulated.generated import draws
 from tests.simulated.generated.__main__ import ask, tell
@@ -48,6 +49,7 @@ def assert_stories_pass(trials, setup, own_seed):
     assert report["counts"]["total: stories"] > 0
 
 
+@pytest.mark.timeout(BOUND_S)
 @pytest.mark.parametrize("number", range(SETUPS))
 def test_the_stories_of_a_drawn_setup_pass(trials, number):
     own_seed = f"{seed()} {number}"
@@ -167,6 +169,7 @@ def test_blocks_are_written_back_and_loaded_beside_and_after_each_trouble(trials
     assert counts["write-back: blocks loaded later"] >= 3 * len(TROUBLES)
 
 
+@pytest.mark.timeout(BOUND_S)
 def test_the_stories_of_a_drawn_setup_with_write_back_pass(trials):
     own_seed = f"{seed()} write-back"
     assert_stories_pass(trials, draws.example(draws.write_back_setups(), own_seed), own_seed)

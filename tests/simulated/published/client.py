@@ -40,6 +40,7 @@ class Trials:
         deployment: Deployment,
         fault: dict[str, Any] | None = None,
         arguments: dict[str, Any] | None = None,
+        limit_s: float = TRIAL_LIMIT_S,
         **settings: str,
     ) -> dict[str, Any]:
         """What `function(deployment, **arguments)` returns. The function is in `trial`, or is named as `module:name`."""
@@ -52,7 +53,7 @@ class Trials:
         }
         key = str(question)
         if key not in self._reports:
-            self._reports[key] = self._server.ask(question, TRIAL_LIMIT_S)
+            self._reports[key] = self._server.ask(question, limit_s)
         report = self._reports[key]
         if report["event"] == "error":
             raise TrialError(f"{deployment}: {report['traceback']}\nThe log is {self._server.log}")
