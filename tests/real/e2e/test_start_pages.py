@@ -78,7 +78,7 @@ def test_torchvision_comes_in_its_build_for_cpus(terminal):
     terminal.run(NEW_ENVIRONMENT)
     line = "pip install --no-deps 'torchvision==0.28.*' --index-url https://download.pytorch.org/whl/cpu"
     output = terminal.run(line, online=True, exit_code=None)
-    if "NewConnectionError" in output:
+    if re.search("NewConnectionError|NameResolutionError", output):
         pytest.skip("PyTorch's index cannot be reached")
     assert re.fullmatch(r"0\.28\.\d+\+cpu", packages(terminal)["torchvision"])
 
