@@ -58,7 +58,8 @@ def serve_and_ask(terminal, line, *, adds_disk=False):
         if adds_disk:
             wait_until(lambda: has_all_files(terminal), 120.0)
     if "=auto" not in line:  # on a CPU, the engine's own cache may leave too little memory for such a store
-        assert re.findall(r"(?:WARNING|ERROR).*kvledger.*", server.output()) == []
+        # vLLM's own traceback at Ctrl-C names the folder of the environment.
+        assert re.findall(r"(?:WARNING|ERROR).*kvledger(?!-env).*", server.output()) == []
     return answer, server.output()
 
 
