@@ -17,7 +17,7 @@ from kvledger.cli import disk_check, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
-from kvledger.local_store import daemon, disk, owners
+from kvledger.local_store import daemon, disk, memory_server, owners, socket_server
 from kvledger.local_store.attachment import (
     differences,
     ensure_local_store,
@@ -82,7 +82,7 @@ def run(
 
 
 def _join(settings: Settings, status_file: Path | None) -> None:
-    for part in (daemon, disk, owners, ssd_folder):
+    for part in (daemon, disk, memory_server, owners, socket_server, ssd_folder):
         part.logger.setLevel(logging.WARNING)
     with daemon.joined(settings) as (own, guests), _status(status_file, own.owners.joined) as renew_status:
         _say_up(own.info(), "ends it")

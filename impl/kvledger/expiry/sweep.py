@@ -126,8 +126,8 @@ class Sweeps:
             return
         for place in [*map(InTier, tiers), *([InMemory(client)] if client else [])]:
             if (place.name, max_age_s) not in self._running:
-                self._running.add((place.name, max_age_s))
                 threading.Thread(target=self._run, args=(place, max_age_s), name="kvledger-sweep", daemon=True).start()
+                self._running.add((place.name, max_age_s))
 
     def _run(self, place: Place, max_age_s: int) -> None:
         while not self._ended.is_set():

@@ -32,7 +32,8 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.mooncake.host.memory import readable
 from kvledger.runtime.clock import await_bytes, running_time
 from kvledger.runtime.times import ANSWER_TIMEOUT_S
-from kvledger.settings.config import Settings
+from kvledger.settings.config import SPECS, Settings
+from kvledger.settings.config_values import UnusableError
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +42,7 @@ NAME_IS_TAKEN = 3
 LISTENS = b"+"
 """What a new daemon reports to its starter when guests can connect."""
 LONGEST_LINE = 65536
+LONGEST_PATH = 4095
 MEMORY_REQUEST = b'{"ask": "memory"}\n'
 """After this line the connection goes on as `memory_server.py` says."""
 CONVERTED = "/proc/kvledger-converted-with-"
@@ -244,12 +246,35 @@ def refusal(error: ConfigError | StoreError) -> bytes:
 
 
 def read_request(line: bytes) -> Request:
-    """A guest's line.
+    """A guest's line. The daemon keeps its values and passes them on to other guests, so they are checked here.
 
     Raises:
-        ValueError, ValidationError: this release does not understand it.
+        StoreError: this release does not understand the line.
+        ConfigError: a value is not allowed for its setting.
     """
-    return msgspec.convert(json.loads(line), Request)
+    try:
+        request = msgspec.convert(json.loads(line), Request)
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        cause = f"{type(error).__name__}: {error!s:.300}"  # `repr` may quote the line, with its secrets
+        remedy = f"its daemon does not understand the request ({cause}); use the same release for both"
+        raise StoreError("local store", None, remedy) from None
+    values = {"embedded_linger_s": request.linger_s, "disk_size": request.disk_size, "max_age_s": request.max_age_s}
+    for name, value in values.items():
+        try:
+            SPECS[name].parse(value)
+        except UnusableError as error:
+            raise ConfigError(name, value, str(error)) from None
+    if request.disk_dir is not None and not _is_whole_path(request.disk_dir):
+        remedy = f"name an absolute path of at most {LONGEST_PATH} bytes, with characters that a file name can have"
+        raise ConfigError("disk_dir", request.disk_dir[:LONGEST_PATH], remedy)
+    return request
+
+
+def _is_whole_path(text: str) -> bool:
+    try:
+        return os.path.isabs(text) and "\0" not in text and len(os.fsencode(text)) <= LONGEST_PATH
+    except UnicodeEncodeError:
+        return False
 
 
 def read_answer(line: bytes) -> DaemonInfo:

@@ -22,6 +22,7 @@ import msgspec
 from kvledger.local_store import memory_files
 from kvledger.local_store.owners import Owner
 from kvledger.mooncake.codes import Code
+from kvledger.runtime import syscalls
 from kvledger.runtime.clock import wait_running
 from kvledger.runtime.times import PUTS_END_TIMEOUT_S
 
@@ -45,7 +46,7 @@ class Put(msgspec.Struct):
 class MemoryServer:
     """Serves shared memory to the ranks of this host, with one thread for each rank.
 
-    Only the daemon's main thread may call the methods.
+    Only one thread at a time may call the methods.
     """
 
     def __init__(self) -> None:
@@ -56,8 +57,8 @@ class MemoryServer:
         """Serve a rank on this connection. The caller must have checked that the peer is the daemon's own user."""
         self._guests = {thread: guest for thread, guest in self._guests.items() if thread.is_alive()}
         thread = threading.Thread(target=self._talk, args=(connection, owners), name="memory", daemon=True)
-        self._guests[thread] = connection
         thread.start()
+        self._guests[thread] = connection
 
     def end_connections(self) -> None:
         """Make each rank drop its mappings and connect again. Waits for the running puts, up to `PUTS_END_TIMEOUT_S` each."""
@@ -77,8 +78,10 @@ class MemoryServer:
                     while line := lines.readline(LONGEST_PUT):
                         codes = self._put(owners, staging, msgspec.json.decode(line, type=Put))
                         connection.sendall(msgspec.json.encode(codes) + b"\n")
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
+        except ConnectionError as error:
             logger.info("a rank's connection for shared memory has ended: %r", error)
+        except Exception as error:  # noqa: BLE001 - the end of the connection is the refusal, and the rank then uses TCP
+            logger.warning("refused a rank's request for shared memory: %.300r", error)
 
     def _put(self, owners: Sequence[Owner], staging: memory_files.Mapping | None, put: Put) -> list[int]:
         places = zip(put.offsets, put.sizes, strict=True)
@@ -104,6 +107,8 @@ def _send_files(connection: socket.socket, files: list[int]) -> None:
 def _receive_staging(connection: socket.socket) -> memory_files.Mapping | None:
     _, descriptors, _, _ = socket.recv_fds(connection, 1, 1)
     try:
+        if any(map(syscalls.can_shrink, descriptors)):  # to read beyond the file's end would end the daemon with SIGBUS
+            raise ValueError("its staging memory is a file that can shrink; seal the file's size")
         return memory_files.Mapping(descriptors[0]) if descriptors else None
     finally:
         for descriptor in descriptors:

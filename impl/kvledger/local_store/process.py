@@ -48,7 +48,7 @@ def drop_inherited_limits() -> str:
 
 @contextlib.contextmanager
 def bounded(seconds: float) -> Iterator[None]:
-    """Mooncake's calls take no timeout: end this process if they hang, and say in the log where."""
+    """For the store's start. Mooncake's calls take no timeout: end this process if they hang, and say in the log where."""
     faulthandler.dump_traceback_later(seconds, exit=True, file=2)
     try:
         yield

@@ -1,4 +1,7 @@
-"""Serves the store's socket (`daemon_socket.py`): answers guests, counts attachments, and says when the store ends."""
+"""Serves the store's socket (`daemon_socket.py`): answers guests, counts attachments, and says when the store ends.
+
+Only "stop" ends the store. Whatever else goes wrong in a request fails that request, with a refusal and a line in the log.
+"""
 
 import contextlib
 import errno
@@ -14,8 +17,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-import msgspec
-
 from kvledger.errors import ConfigError, StoreError
 from kvledger.local_store.daemon_socket import (
     LONGEST_LINE,
@@ -30,15 +31,11 @@ from kvledger.local_store.daemon_socket import (
     short,
     to_line,
 )
-from kvledger.local_store.process import bounded
 from kvledger.local_store.store import Store
 from kvledger.runtime import syscalls
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.faults import Faults
-from kvledger.runtime.times import (
-    DAEMON_TICK_S,
-    resize_timeout_s,
-)
+from kvledger.runtime.times import DAEMON_TICK_S
 from kvledger.secret import SECRET_BYTES
 
 logger = logging.getLogger(__name__)
@@ -91,10 +88,14 @@ class SocketServer:
             self._selector.register(listener, selectors.EVENT_READ, functools.partial(self._accept_all, listener))
         while not (reason := self._reason_to_end()):
             for key, _ in self._selector.select(min(self._stays_s() or DAEMON_TICK_S, DAEMON_TICK_S)):
-                key.data()
-            self._store.watch_disk()
-            tick()
+                self._contained(key.data)
+            self._contained(self._store.watch_disk)
+            self._contained(tick)
         return reason
+
+    def _contained(self, work: Callable[[], object]) -> None:
+        with self._faults.contained("the main loop"):
+            work()
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number != signal.SIGCHLD:
@@ -134,8 +135,8 @@ class SocketServer:
                 continue
             connection.setblocking(False)
             guest = _Guest(connection)
-            self._guests.add(guest)
             self._selector.register(connection, selectors.EVENT_READ, functools.partial(self._hear, guest))
+            self._guests.add(guest)
 
     def _hear(self, guest: _Guest) -> None:
         if guest not in self._guests:  # its process has just ended
@@ -146,7 +147,9 @@ class SocketServer:
             logger.debug("process %d is gone: %s", guest.pid, error)
             part = b""
         guest.received += part
-        if not part or len(guest.received) > LONGEST_LINE:
+        if is_too_long := len(guest.received) > LONGEST_LINE:
+            logger.warning("refused process %d: its request is longer than %d bytes", guest.pid, LONGEST_LINE)
+        if not part or is_too_long:
             self._part_from(guest)
             return
         while b"\n" in guest.received:
@@ -162,9 +165,18 @@ class SocketServer:
                 return
 
     def _share_memory(self, guest: _Guest) -> None:
-        connection = guest.connection.dup()
-        self._part_from(guest)
-        self._store.memory.serve(connection, self._store.owners.members)
+        """The end of the connection is the refusal. The rank then uses TCP, and asks again later."""
+        try:
+            if self._store.is_resizing():
+                logger.warning("refused shared memory to process %d, because a resize still runs", guest.pid)
+                return
+            with contextlib.ExitStack() as undo:
+                self._store.memory.serve(undo.enter_context(guest.connection.dup()), self._store.owners.members)
+                undo.pop_all()
+        except Exception:
+            logger.exception("refused shared memory to process %d", guest.pid)
+        finally:
+            self._part_from(guest)
 
     def _answer(self, guest: _Guest, line: bytes) -> bytes:
         try:
@@ -172,57 +184,63 @@ class SocketServer:
             if request.ask == "secret":
                 return to_line(self._secret(request))
             self._obey(guest, request)
+            return b"" if self._told_to_end else to_line(self._info())  # the end of the connection tells of the end
         except (ConfigError, StoreError) as error:
-            logger.warning("refused: %s", error)
+            logger.warning("refused process %d: %s", guest.pid, error)
             return refusal(error)
-        except (ValueError, TypeError, msgspec.ValidationError) as error:
-            self._faults.raised("request", error)
-            return refusal(StoreError("local store", None, f"its daemon does not understand the request ({error})"))
-        return b"" if self._told_to_end else to_line(self._info())  # the end of the connection tells of the end
+        except Exception as error:
+            logger.exception("the request of process %d has failed", guest.pid)
+            remedy = f"its daemon could not carry out the request ({error!r:.300}); see its log, and try again"
+            return refusal(StoreError("local store", None, remedy))
 
     def _secret(self, request: Request) -> SecretAnswer:
         secret = self._store.secret
         if secret is None:
-            raise ValueError("only the local store has a secret")
-        offered = [bytes.fromhex(one) for one in request.secrets]
+            raise StoreError("local store", None, "a storage node has no secret of its own; set store_secret")
+        try:
+            offered = [bytes.fromhex(one) for one in request.secrets]
+        except ValueError:
+            offered = [b""]
         if any(len(material) < SECRET_BYTES for material in offered):
-            raise ValueError("a secret is too short")
+            raise StoreError("local store", None, f"an offered secret is unusable; send {SECRET_BYTES} bytes in hex")
         if offered and request.replaces_secret:
             secret.replace(offered)
         return SecretAnswer([material.hex() for material in secret.materials(offered)])
 
     def _obey(self, guest: _Guest, request: Request) -> None:
         if request.ask == "lease":
-            if self._fresh:
-                self._fresh = False
-                self._stays_until = 0.0
-            may_linger = self._was_used or not request.only_renews
-            guest.linger_s = float(request.linger_s) if may_linger else 0.0
-            self._was_used |= guest.linger_s > 0
-            self._watch(guest)
-            if request.encrypts_disk:
-                self._store.note_encrypted(request.disk_dir)
-            if request.disk_dir is not None:
-                self._store.take_disk_tier(
-                    os.fspath(request.disk_dir), request.disk_size, is_shared=request.shares_folder
-                )
-            self._store.sweep(request.max_age_s, request.disk_dir)
-            logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
+            self._attach(guest, request)
         elif request.ask == "stop":
             self._told_to_end = f"process {guest.pid} asked for it"
         elif request.ask == "resize":
-            with bounded(resize_timeout_s(len(self._store.owners), ssd_tier=self._store.disk is not None)):
-                self._store.resize(request.segment_bytes, may_empty=request.may_empty)
+            self._store.resize(request.segment_bytes, may_empty=request.may_empty)
             logger.info("the store has %d bytes now", self._store.owners.segment_bytes)
-        elif request.ask != "show":
-            raise ValueError(f"unknown: {request.ask!r}")
+
+    def _attach(self, guest: _Guest, request: Request) -> None:
+        """What may fail comes first, so that a refused attachment does not change how long the store stays."""
+        if request.encrypts_disk:
+            self._store.note_encrypted(request.disk_dir)
+        if request.disk_dir is not None:
+            self._store.take_disk_tier(request.disk_dir, request.disk_size, is_shared=request.shares_folder)
+        self._store.sweep(request.max_age_s, request.disk_dir)
+        if self._fresh:
+            self._fresh = False
+            self._stays_until = 0.0
+        may_linger = self._was_used or not request.only_renews
+        guest.linger_s = float(request.linger_s) if may_linger else 0.0
+        self._was_used |= guest.linger_s > 0
+        self._watch(guest)
+        logger.info("process %d has attached; %d now", guest.pid, len(self._attached()))
 
     def _watch(self, guest: _Guest) -> None:
         """The attachment ends with its process, also if a child that was forked has a copy of the connection."""
         if guest.pid and guest.process is None:  # of another PID namespace: only its connection is seen
-            with contextlib.suppress(OSError):  # gone already, as the connection will say
-                guest.process = syscalls.pidfd_open(guest.pid)
-                self._selector.register(guest.process, selectors.EVENT_READ, functools.partial(self._part_from, guest))
+            with contextlib.suppress(OSError), contextlib.ExitStack() as undo:  # gone, as the connection will say
+                process = syscalls.pidfd_open(guest.pid)
+                undo.callback(os.close, process)
+                self._selector.register(process, selectors.EVENT_READ, functools.partial(self._part_from, guest))
+                undo.pop_all()
+                guest.process = process
 
     def _info(self) -> DaemonInfo:
         users = sorted({guest.pid for guest in self._attached()})

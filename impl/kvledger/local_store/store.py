@@ -1,9 +1,11 @@
 """What one process gives to a store: memory, the SSD tier, and for the local store also the master."""
 
+import json
+import logging
 import os
 import subprocess
 import threading
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from kvledger.errors import ConfigError, StoreError, without_password
 from kvledger.expiry.sweep import Sweeps
 from kvledger.local_store import restart
 from kvledger.local_store.daemon_socket import (
+    LONGEST_LINE,
     DaemonInfo,
 )
 from kvledger.local_store.disk import Disk, disk_root, has_files_to_convert
@@ -24,15 +27,28 @@ from kvledger.local_store.owners import Host, Owners, local_store_owners, standa
 from kvledger.mooncake.client import StoreClient
 from kvledger.mooncake.host.memory import SMALLEST_SEGMENT, check_segment
 from kvledger.mooncake.ssd_folder import NOBODY, unusable
-from kvledger.runtime.background import call_in_thread
+from kvledger.runtime.background import LateError, call_in_thread, call_within
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.faults import Faults
 from kvledger.runtime.times import (
     FLUSH_S,
+    resize_timeout_s,
 )
 from kvledger.settings.config import Settings
 from kvledger.settings.storage import LOOPBACK, Storage
 from kvledger.tiers.disk.tier import DiskTier
+
+logger = logging.getLogger(__name__)
+
+MOST_SWEEPS = 256
+"""So many pairs of a disk tier and a `max_age_s`. Each has its own threads, and Mooncake aborts if it gets no thread."""
+MOST_OWNERS = 128
+"""A store with so many owners grows no further, for the same reason. Each growth adds owners."""
+_START_ANEW = "use one that it knows, or run `kvledger store stop` and try again"
+_STILL_RESIZES = (
+    "Mooncake has not finished a change of the store's size; `kvledger store show` has the present size. "
+    "Try again later, or run `kvledger store stop`"
+)
 
 
 class Store:
@@ -67,6 +83,8 @@ class Store:
         """The disk tier that the local store passes on to engines that have none."""
         self._encrypted_dirs = {settings.disk_dir} if is_disk_encrypted else set()
         self._sweeps = Sweeps(Faults("store"))
+        self._swept: set[tuple[str | None, int]] = set()
+        self._late_resize: Future[None] | None = None
 
     def open_disk(self) -> None:
         """Call it before `give_memory`. Raises StoreError only if `enable_offload` alone has asked for the disk."""
@@ -113,8 +131,12 @@ class Store:
         Raises:
             ConfigError: this host has no memory for it, or the store would be emptied, and may not be; or the difference is
                 smaller than a segment.
-            StoreError: Mooncake refuses the memory.
+            StoreError: Mooncake refuses the memory, or takes too long. In the second case the resize goes on in the background.
         """
+        if self.is_resizing():
+            raise StoreError("resize", None, _STILL_RESIZES)
+        if segment_bytes < SMALLEST_SEGMENT:
+            raise ConfigError("global_segment_size", segment_bytes, f"use at least {SMALLEST_SEGMENT} bytes")
         more = segment_bytes - self.owners.segment_bytes
         if not more:  # each rank of an engine asks, and the first rank may already use the memory
             return
@@ -130,12 +152,35 @@ class Store:
             raise ConfigError(
                 "global_segment_size", segment_bytes, f"the store grows by a segment; use {least} or more"
             )
+        if more > 0 and len(self.owners) >= MOST_OWNERS:
+            remedy = "the store has grown too often; run `kvledger store stop`, and start it with this size"
+            raise ConfigError("global_segment_size", segment_bytes, remedy)
+        limit_s = resize_timeout_s(len(self.owners), ssd_tier=self.disk is not None)
+        try:
+            call_within("resize", lambda: self._change_size(segment_bytes), limit_s)
+        except LateError as late:
+            self._late_resize = late.answer
+            late.answer.add_done_callback(
+                lambda done: logger.warning("the late resize: %s", done.exception() or "done")
+            )
+            raise StoreError("resize", None, _STILL_RESIZES) from None
+
+    def is_resizing(self) -> bool:
+        """Whether a resize that took too long still runs."""
+        return self._late_resize is not None and not self._late_resize.done()
+
+    def _change_size(self, segment_bytes: int) -> None:
+        before = self.owners.segment_bytes
         self.memory.end_connections()
-        if more < 0:
+        if segment_bytes < before:
             self._flush()
             self.owners.close()
-            more = segment_bytes
-        self.give_memory(more)
+        try:
+            self.give_memory(segment_bytes - self.owners.segment_bytes)
+        except Exception:
+            if before and not self.owners:  # a store without memory would refuse every save
+                self.give_memory(before)
+            raise
         self.remember_settings(segment_bytes)
 
     def remember_settings(self, segment_bytes: int) -> None:
@@ -155,10 +200,12 @@ class Store:
     def take_disk_tier(self, name: str, size: int | None, *, is_shared: bool) -> None:
         """An engine uses this disk tier. Engines without a `disk_dir` get it only if it `is_shared`."""
         if name not in self._disk_dirs:
-            self._disk_dirs.add(name)
+            if len(json.dumps([*self._disk_dirs, name])) > LONGEST_LINE // 2:  # each answer has all these names
+                raise ConfigError("disk_dir", name, f"the local store knows too many disk tiers; {_START_ANEW}")
             tier = DiskTier(Path(name), default_size=size)
             # Nobody waits for this thread: the disk may hang, and the migration may end at any point.
             threading.Thread(target=migrate, args=(tier,), name="migration", daemon=True).start()
+            self._disk_dirs.add(name)
         if is_shared and self.disk is None:
             self._disk_dir, self._disk_size = name, size
             self.remember_settings(self.owners.segment_bytes)
@@ -172,7 +219,12 @@ class Store:
 
     def sweep(self, max_age_s: int | None, disk_dir: str | None = None) -> None:
         """Remove expired objects from now on: from the memory, and from this disk tier or else the one that engines inherit."""
+        if max_age_s is None:
+            return
         name = disk_dir or (self._disk_dir if self._settings.uses_local_store else None)
+        if len(self._swept | {(name, max_age_s)}) > MOST_SWEEPS:
+            raise ConfigError("max_age_s", max_age_s, f"the local store sweeps for too many values; {_START_ANEW}")
+        self._swept.add((name, max_age_s))
         self._sweeps.add(max_age_s, self._client, [DiskTier(Path(name))] if name else [])
 
     def _client(self) -> StoreClient:

@@ -13,7 +13,7 @@ import platform
 
 # These numbers are the same on x86-64 and on Arm.
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS = 1033
+_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
 _SYS_PIDFD_OPEN = 434
 _MPOL_DEFAULT = 0
@@ -32,6 +32,14 @@ def memfd_create(name: str) -> int:
 def seal_size(descriptor: int) -> None:
     """Nobody can change the size of this memory file any more, or add other seals."""
     fcntl.fcntl(descriptor, _F_ADD_SEALS, _F_SEAL_SHRINK | _F_SEAL_GROW | _F_SEAL_SEAL)
+
+
+def can_shrink(descriptor: int) -> bool:
+    """True unless this is a memory file whose size is sealed."""
+    try:
+        return not fcntl.fcntl(descriptor, _F_GET_SEALS) & _F_SEAL_SHRINK
+    except OSError:
+        return True
 
 
 def pidfd_open(pid: int) -> int:

@@ -113,7 +113,7 @@ ANSWER_TIMEOUT_S = 10.0
 
 
 def resize_timeout_s(owners: int, *, ssd_tier: bool) -> float:
-    """After so long, the daemon gives a resize up and ends."""
+    """After so long, the daemon stops waiting for a resize, and refuses the request."""
     scan_s = SCAN_TIMEOUT_S if ssd_tier else 0.0
     return RESIZE_TIMEOUT_S + owners * CLOSE_S + scan_s
 
