@@ -400,10 +400,10 @@ def test_a_server_and_an_engine_with_fixed_weights_read_nothing_between_requests
     assert [replica.serve(), replica.serve_afresh(), replica.reads] == [0, FULL, reads]
 
 
-@pytest.mark.parametrize("server", [False, True])
-def test_an_engine_that_gets_a_hook_uses_no_stored_kv_until_the_hook_is_gone(make, server):
+@pytest.mark.parametrize("settings", [{}, {"server": True}, {"weights_version": "1"}], ids=str)
+def test_an_engine_that_gets_a_hook_uses_no_stored_kv_until_the_hook_is_gone(make, settings):
     """Plain vLLM is right here, although the hook steers each request differently, because its cache is empty each time."""
-    replica = make(server=server)
+    replica = make(**settings)
     replica.call("add_hook")
     for strength in (1, 0, 2):
         replica.workers[1].strength = strength

@@ -1,8 +1,7 @@
-"""Finds the code of other packages in what a rank runs. It comes in two kinds:
+"""Finds the code of other packages in a rank's model, and in what builds or loads it.
 
-- A *patch* is a hook, a replaced method of the model, or a replaced function that a forward calls. It may obey any state
-  of the process, and treat each request differently. So only the operator can name its effect.
-- A plugin's own classes, and replaced functions that only build or load the model, count by their code.
+Such code may depend on a variable, a file or a flag, so only the operator can name its effect. Its digests count as well,
+in case that name stays the same after an upgrade of the code.
 """
 
 # ruff: noqa: SLF001 - torch has no public view of hooks
@@ -11,10 +10,9 @@ import dis
 import functools
 import hashlib
 import importlib.metadata
-import logging
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -24,10 +22,8 @@ from torch import nn
 
 from kvledger.errors import UnsupportedError
 from kvledger.identity.config_files import digest_of, folders_of
-from kvledger.identity.model_content import ENGINE_PACKAGES, LAYER_CODE, OF_EVERY_MODULE, origins, text_of
+from kvledger.identity.model_content import ENGINE_PACKAGES, LAYER_CODE, OF_EVERY_MODULE, origins
 from kvledger.keys import fingerprint
-
-logger = logging.getLogger(__name__)
 
 _TRUSTED = ENGINE_PACKAGES | sys.stdlib_module_names | {"kvledger"}
 _SHARED_CODE = (
@@ -51,19 +47,23 @@ _FUNCTIONS = (FunctionType, MethodType, functools.partial, type(functools.cache(
 _FUNCTION_TYPES = frozenset(_FUNCTIONS)
 _DATA = frozenset({bool, int, float, str, type(None), list, tuple, dict, set, torch.Tensor, torch.dtype})
 """Most attributes have these types. An engine inside a program searches before each call, so they are skipped first."""
-_VALUES = (bool, int, float, str)
+_REMOTE = "transformers_modules"
+_WITH_REMOTE_PART = "vllm.model_executor.models.nemotron_vl"
+"""This model of vLLM takes its vision tower from remote code, and a model that ships with vLLM needs no setting."""
 
 
 class Patch(NamedTuple):
+    """A hook, a replaced method or function, or a class, of another package."""
+
     package: str
     place: str
-    """The class and method, or the module and function."""
-    code: str
+    code: str = ""
+    """The digest of a hook, or of a replacement in the model. Other code counts through `ForeignCode.counted`."""
     only_builds: bool = False
     """It runs while vLLM builds or loads a model, so it changes nothing later that a reading of the weights would miss."""
 
     def __str__(self) -> str:
-        return f"code of {self.package} hooks or replaces {self.place}"
+        return f"code of {self.package} {'hooks or replaces' if self.code else 'runs in'} {self.place}"
 
 
 class ForeignCode(NamedTuple):
@@ -71,13 +71,12 @@ class ForeignCode(NamedTuple):
 
     patches: frozenset[Patch] = frozenset()
     counted: frozenset[tuple[str, str]] = frozenset()
-    """The place and a digest of each other piece of code."""
-    values: frozenset[str] = frozenset()
-    """The numbers and texts on which the counted functions depend."""
+    """Places and their digests. A platform's classes are among them, although they are no patches."""
 
     @classmethod
     def unknown(cls, cause: str) -> "ForeignCode":
-        return cls(frozenset({Patch("some package", f"a part of the model, for all that is known ({cause})", "")}))
+        place = f"a part of the model, for all that is known ({cause})"
+        return cls(frozenset({Patch("some package", place)}), frozenset({(place, "")}))
 
 
 def code_facts(by_rank: Sequence[ForeignCode], weights_version: str | None) -> dict[str, str]:
@@ -93,13 +92,9 @@ def code_facts(by_rank: Sequence[ForeignCode], weights_version: str | None) -> d
             "requests, set weights_version to a name that changes whenever the effect does"
         )
         raise UnsupportedError("weights_version", None, remedy)
-    counted = sorted({piece for found in by_rank for piece in found.counted} | {(p.place, p.code) for p in patches})
-    if not counted:
-        return {}
-    places = ", ".join(sorted({place for place, _ in counted})[:5])
-    logger.info("kvledger: this engine shares KV only with engines that have the same foreign code in %s", places)
-    values = [] if weights_version else sorted({value for found in by_rank for value in found.values})
-    return {"code": fingerprint({"code": counted, "values": values})}
+    counted = {piece for found in by_rank for piece in found.counted} | {(p.place, p.code) for p in patches if p.code}
+    # Stored keys have the empty list.
+    return {"code": fingerprint({"code": sorted(counted), "values": []})} if counted else {}
 
 
 def foreign_code(worker: Any) -> ForeignCode:
@@ -113,7 +108,7 @@ def foreign_code(worker: Any) -> ForeignCode:
         search.in_remote_code()
     except Exception as error:  # noqa: BLE001 - an error in a rank would end the engine
         return ForeignCode.unknown(f"the search has failed with {error!r:.200}")
-    return ForeignCode(frozenset(search.patches), frozenset(search.counted), frozenset(search.values))
+    return ForeignCode(frozenset(search.patches), frozenset(search.counted))
 
 
 def running_patches(worker: Any) -> frozenset[Patch]:
@@ -131,9 +126,9 @@ class _Search:
 
         self.patches: set[Patch] = set()
         self.counted: set[tuple[str, str]] = set()
-        self.values: set[str] = set()
         self._worker = worker
-        self._trusted = _TRUSTED | {_package(type(current_platform).__module__)}  # a platform is a part of the engine
+        platform = _package(type(current_platform).__module__)
+        self._trusted = _TRUSTED | {platform}  # a platform is a part of the engine
         self._classes: set[type] = set()
         self._seen: set[int] = set()
         self._called: set[str] = set()
@@ -149,6 +144,17 @@ class _Search:
         for owner in self._drivers:
             self._in_steps(owner)
         self._in_callbacks()
+        self._importers = {platform, *{_package(kind.__module__) for kind in self._classes} & {"transformers", _REMOTE}}
+        allows_remote = any(kind.__module__ == _WITH_REMOTE_PART for kind in self._classes)
+        for kind in self._classes:
+            self._judge(kind.__module__, kind.__qualname__, allows_remote=allows_remote)
+
+    def _judge(self, module: str, place: str, *, allows_remote: bool = True) -> None:
+        """Code of this module is a patch, unless it belongs to the engine or to a library that the engine imports."""
+        package = _package(module)
+        is_foreign = not package.isidentifier() or all(self._is_foreign(package, one) for one in self._importers)
+        if is_foreign or (package == _REMOTE and not allows_remote):
+            self.patches.add(Patch(package, place))
 
     def _in_object(self, owner: object) -> None:
         """A module, or one of its helpers, such as an attention backend or a quantization method."""
@@ -228,9 +234,8 @@ class _Search:
         for module, text in origins(method):
             package = _package(module)
             if package not in own and self._is_foreign(package, None if is_strict else kind.__module__):
-                self.patches.add(
-                    Patch(package, f"{kind.__qualname__}.{name}", _digest(text), bool(_BUILDS.search(name)))
-                )
+                place = f"{kind.__qualname__}.{name}"
+                self.patches.add(Patch(package, place, _digest(text), bool(_BUILDS.search(name))))
 
     def _is_foreign(self, package: str, holder: str | None) -> bool:
         """`holder` is the module in which the code was found. What it imports or decorates by itself is not foreign."""
@@ -248,45 +253,45 @@ class _Search:
                     self._in_function(home, name, function, is_called=name in self._called)
 
     def in_start(self) -> None:
-        """Searches the loader, the worker and the runner, any of whose methods may have edited the weights."""
+        """Searches the loader, the worker and the runner, and the classes that configure the model or prepare its media."""
         from vllm.model_executor.model_loader import _LOAD_FORMAT_TO_MODEL_LOADER
+        from vllm.transformers_utils.config import get_config_parser
 
-        loader = _LOAD_FORMAT_TO_MODEL_LOADER[self._worker.vllm_config.load_config.load_format]
-        for kind in {base for leaf in (loader, *map(type, self._drivers)) for base in leaf.__mro__}:
-            if self._is_foreign(_package(kind.__module__), "vllm"):
-                # Only what overrides a method of vLLM runs by itself. A worker extension acts when it is called.
-                bases = [base for base in kind.__mro__ if _package(base.__module__) == "vllm"]
-                if any(
-                    name in vars(base) for name in _methods_of(kind) if not _BESIDE_MODEL.search(name) for base in bases
-                ):
-                    self._count(kind)
-                continue
-            for name, method in _methods_of(kind).items():
-                is_harmless = _BESIDE_MODEL.search(name) or (name == "load_weights" and _only_observes(method))
-                if not (is_harmless or _is_plain(method)):
-                    self._in_function(kind.__module__, f"{kind.__qualname__}.{name}", method, is_called=False)
+        config = self._worker.vllm_config
+        for leaf in (_LOAD_FORMAT_TO_MODEL_LOADER[config.load_config.load_format], *map(type, self._drivers)):
+            for place, kind in enumerate(leaf.__mro__):
+                if not self._is_foreign(_package(kind.__module__), "vllm"):
+                    for name, method in _methods_of(kind).items():
+                        if not (_BESIDE_MODEL.search(name) or _is_plain(method)):
+                            self._in_function(kind.__module__, f"{kind.__qualname__}.{name}", method, is_called=False)
+                elif _overrides(kind, leaf.__mro__[place:]):  # a worker extension acts only when it is called
+                    self._judge(kind.__module__, kind.__qualname__)
+                    if _overrides(kind, kind.__mro__):
+                        self._count(kind)
+        model = config.model_config
+        parser = get_config_parser("hf" if model.config_format == "auto" else model.config_format)
+        media = getattr(self._worker.get_model(), "_processor_factory", None)
+        for kind in (type(model.hf_config), type(parser), *((media.processor, media.info) if media else ())):
+            self._judge(kind.__module__, getattr(kind, "__qualname__", "a processor"))
 
     def _in_function(self, home: str, name: str, function: object, *, is_called: bool) -> None:
         for module, text in origins(function):
-            if self._is_foreign(_package(module), home):
-                if is_called:
-                    self.patches.add(Patch(_package(module), f"{home}.{name}", _digest(text)))
-                else:
+            is_foreign = self._is_foreign(_package(module), home)
+            if is_foreign and is_called:
+                self.patches.add(Patch(_package(module), f"{home}.{name}", _digest(text)))
+            elif is_foreign:
+                self._judge(module, f"{home}.{name}")
+                if not (name.endswith(".load_weights") and _only_observes(function)):
                     self.counted.add((name, _digest(_source_of(module), text)))
-                    self.values.update(value for one in _chain(function) for value in _values_of(one, module))
 
     def in_remote_code(self) -> None:
         """Transformers runs copies of a model's own code. They may come from another repository, and people edit them."""
         model = self._worker.vllm_config.model_config
-        remote = [
-            k for k in (*self._classes, type(model.hf_config)) if k.__module__.startswith("transformers_modules.")
-        ]
-        functions = (
-            function for kind in remote for method in _methods_of(kind).values() for function in _chain(method)
-        )
-        files = {Path(function.__code__.co_filename) for function in functions}
+        remote = [kind for kind in (*self._classes, type(model.hf_config)) if _package(kind.__module__) == _REMOTE]
+        methods = (method for kind in remote for method in _methods_of(kind).values())
+        files = {Path(function.__code__.co_filename) for method in methods for function in _chain(method)}
         homes = [home for home in folders_of(model) if home is not None] if remote else []
-        for folder in {file.parent for file in files if "transformers_modules" in file.parts}:
+        for folder in {file.parent for file in files if _REMOTE in file.parts}:
             for copy in folder.glob("*.py"):
                 originals = [digest_of(home / copy.name) for home in homes if (home / copy.name).is_file()]
                 if copy.stat().st_size and (digest := digest_of(copy)) not in originals:
@@ -357,26 +362,14 @@ def _names_in(code: CodeType) -> frozenset[str]:
     return frozenset(code.co_names).union(*inner)
 
 
-def _values_of(function: Any, module: str) -> Iterator[str]:
-    """The plain values in the closure, defaults and globals of a function of this module, and the code of its helpers."""
-    if function.__globals__.get("__name__") != module:
-        return
-    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-    named: Mapping[str, Any] = (
-        {name: function.__globals__.get(name) for name in _names_in(function.__code__)}
-        | {name: cell.cell_contents for name, cell in cells}
-        | {f"default {place}": value for place, value in enumerate(function.__defaults__ or ())}
-        | (function.__kwdefaults__ or {})
-    )
-    for name, value in named.items():
-        if isinstance(value, _VALUES):
-            yield f"{name}={value!r}"
-        elif isinstance(value, FunctionType) and value.__globals__ is function.__globals__:
-            yield f"{name}={_digest(text_of(value.__code__))}"
+def _overrides(kind: type, bases: Iterable[type]) -> bool:
+    """Whether a worker's or a loader's class hides a method that vLLM has in these bases, and that may affect the KV."""
+    of_vllm = {name for base in bases if _package(base.__module__) == "vllm" for name in vars(base)}
+    return any(name in of_vllm and not _BESIDE_MODEL.search(name) for name in _methods_of(kind))
 
 
 def _only_observes(method: Any) -> bool:
-    """Whether a wrapper only passes its arguments on, as a timer does. It then never gets hold of the model."""
+    """Whether a wrapper only passes its arguments on, as a timer does. Stored keys lack the digest of such a wrapper."""
     if not isinstance(method, FunctionType) or method.__code__.co_argcount or method.__code__.co_cellvars:
         return False
     loaded = [one.argval for one in dis.get_instructions(method) if one.opname.startswith("LOAD_FAST")]

@@ -64,7 +64,7 @@ class Ranks:
         self.at_start: Content | None = None
         self.obstacle = "read_weights is false" if engine.has_core else "kvledger runs without vLLM's engine"
         self.new_patches: frozenset[Patch] = frozenset()
-        """The foreign hooks and replaced methods of the last reading that the ranks did not have at the start."""
+        """The foreign code of the last reading that the ranks did not have at the start."""
         self._first_patches: frozenset[Patch] = frozenset()
         self._engine = engine
         self._count = engine.facts.ranks

@@ -64,8 +64,11 @@ class Weights:
         return epoch
 
     def _follow_patches(self) -> None:
-        """Isolation is not enough for an engine with a new patch, which may treat each request differently."""
-        is_withheld = bool(self.ranks.new_patches) and not self._context.settings.weights_version
+        """Isolation is not enough for an engine with a new patch, which may treat each request differently.
+
+        `weights_version` names only the code that the engine had at its start.
+        """
+        is_withheld = bool(self.ranks.new_patches)
         if is_withheld == self._context.names.are_withheld:
             return
         self._context.names.are_withheld = is_withheld

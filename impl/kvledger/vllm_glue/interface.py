@@ -129,6 +129,8 @@ REACHED: Mapping[str, str] = {
 IN_RANKS: Mapping[str, str] = {
     "vllm.model_executor.model_loader": "_LOAD_FORMAT_TO_MODEL_LOADER",
     "vllm.model_executor.model_loader:DefaultModelLoader": "_prepare_weights(model_name_or_path,subfolder)",
+    "vllm.transformers_utils.config": "get_config_parser/1",
+    "vllm.multimodal.registry:MultiModalRegistry": "create_processor>_processor_factory",
 }
 """The ranks check these before they load a model. Other processes need not import the loaders."""
 

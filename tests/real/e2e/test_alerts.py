@@ -239,7 +239,8 @@ def mamba_without_prefix_caching(site):
 
 @fires("CacheOff: master_server_address")
 def a_local_store_and_a_rank_on_another_host(site):
-    site.serve("--tensor-parallel-size=2", "--worker-cls=tests.real.e2e.odd_ranks.IsOnAnotherHost")
+    flags = "--tensor-parallel-size=2", "--worker-cls=tests.real.e2e.odd_ranks.IsOnAnotherHost"
+    site.serve(*flags, weights_version="odd")  # a worker class of one's own needs a name
     stays_off(site, "master_server_address")
 
 

@@ -180,6 +180,49 @@ def test_a_version_names_a_plugins_effect(serve, model):
     assert_stock_engine_is_right(serve, model, **named)
 
 
+def with_a_model_class(start, folder):
+    """The class takes the name of one of vLLM's models, and reads a variable."""
+    from vllm import ModelRegistry
+    from vllm.model_executor.models.llama import LlamaForCausalLM
+
+    class Steered(LlamaForCausalLM):
+        def forward(self, input_ids, positions, intermediate_tensors=None, inputs_embeds=None):
+            steered = self.embed_input_ids(input_ids) + float(os.environ["STEERING"])
+            return super().forward(input_ids, positions, intermediate_tensors, steered)
+
+    ModelRegistry.register_model("LlamaForCausalLM", Steered)
+    return ask(start())
+
+
+def test_a_model_class_that_reads_a_variable_shares_only_under_a_name(serve, model):
+    first, second = (serve(model, with_a_model_class, variables={"STEERING": value}) for value in ("0", "0.5"))
+    assert (second["hit"], second["answer"] != first["answer"]) == (0, True), "wrong answer"
+    assert "weights_version" in second["without_store"]
+    named = {"settings": {"weights_version": "0.5"}, "variables": {"STEERING": "0.5"}}
+    assert [serve(model, with_a_model_class, **named)["hit"] for _ in range(2)] == [0, WHOLE_BLOCKS]
+
+
+REMOTE_FILES = {
+    "configuration_own.py": "from transformers import LlamaConfig\nclass OwnConfig(LlamaConfig):\n    model_type = 'own'",
+    "modeling_own.py": "from transformers import LlamaModel\nfrom .configuration_own import OwnConfig\n"
+    "class OwnModel(LlamaModel):\n    config_class = OwnConfig",
+}
+
+
+@pytest.mark.parametrize("architecture", ["LlamaForCausalLM", "OwnForCausalLM"], ids=["configuration", "layers"])
+def test_remote_code_needs_a_name_only_if_it_runs_in_the_model(serve, model, tmp_path, architecture):
+    for name, text in REMOTE_FILES.items():
+        (model / name).write_text(text)
+    classes = {"AutoConfig": "configuration_own.OwnConfig", "AutoModel": "modeling_own.OwnModel"}
+    own = {"model_type": "own", "architectures": [architecture], "auto_map": classes}
+    (model / "config.json").write_text(json.dumps(json.loads((model / "config.json").read_text()) | own))
+    found = serve(model, trust_remote_code=True, variables={"HF_MODULES_CACHE": str(tmp_path / "modules")})
+    if architecture == "LlamaForCausalLM":
+        assert not found["without_store"]
+    else:
+        assert "runs in OwnModel" in found["without_store"]
+
+
 def other_weights_loaded(start, folder):
     from safetensors.torch import load_file
 

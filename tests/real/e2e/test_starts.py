@@ -24,6 +24,9 @@ AS_CHILD = {
     "kv_load_failure_policy": "recompute",
     "kv_connector_extra_config": {"connectors": [KVLEDGER]},
 }
+NAMED = KVLEDGER | {"kv_connector_extra_config": {"weights_version": "odd"}}
+"""For an engine with a worker class of its own."""
+NAMED_CHILD = AS_CHILD | {"kv_connector_extra_config": {"connectors": [NAMED]}}
 VARIABLES = {
     "KVLEDGER_GLOBAL_SEGMENT_SIZE": "64MiB",
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
@@ -99,7 +102,7 @@ def test_ranks_that_differ_hit_after_a_restart_also_under_multi_connector(run, t
         "tensor_parallel_size": 2,
         "worker_cls": "tests.real.e2e.odd_ranks.EditsAnOverride",
     }
-    first, second = (run(model, connector, **arguments) for connector in (KVLEDGER, AS_CHILD))
+    first, second = (run(model, connector, **arguments) for connector in (NAMED, NAMED_CHILD))
     assert "the ranks differ in the facts overrides" in first["log"]
     assert (first["hit_tokens"], second["hit_tokens"]) == (0, HIT_TOKENS)
     assert same_numbers(second, first)
@@ -141,8 +144,8 @@ def test_an_engine_whose_kv_cannot_be_stored_answers_as_plain_vllm_and_starts_no
 @pytest.mark.parametrize(("worker", "cause"), [("HasAForeignCache", "foreign"), ("IsOnAnotherHost", "MOONCAKE_MASTER")])
 def test_an_obstacle_on_one_rank_takes_the_whole_engine_off_the_store(run, tmp_path, worker, cause):
     model, ranks = save_qwen3(tmp_path / "model"), {"tensor_parallel_size": 2}
-    plain = run(model)
-    found = run(model, AS_CHILD, worker_cls=f"tests.real.e2e.odd_ranks.{worker}", **ranks)
+    plain = run(model, NAMED)
+    found = run(model, NAMED_CHILD, worker_cls=f"tests.real.e2e.odd_ranks.{worker}", **ranks)
     [warning] = [line for line in found["log"].splitlines() if WITHOUT_STORE in line]
     assert cause in warning
     assert found["hit_tokens"] == 0, "the first engine has saved this prompt"
