@@ -1,18 +1,16 @@
 """Adapters by content: vLLM's block hash covers an adapter's name and path, this what lies behind them."""
 
-import contextlib
 import hashlib
 import json
 import logging
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.identity.adapter_numbers import AdapterNumbers
-from kvledger.identity.digest_cache import state_of_file
 from kvledger.identity.weights import SUFFIXES, weights_digest
 from kvledger.identity.written_adapters import WrittenAdapters
+from kvledger.runtime.file_watch import FileState
 
 if TYPE_CHECKING:
     from vllm.lora.request import LoRARequest
@@ -31,12 +29,15 @@ _OTHER_ADAPTER = (
 )
 
 
-@dataclass(slots=True)
-class Seen:
-    """An adapter as it was at its first request. `salt` None: it cannot be told what an engine computes with it."""
+class Files(NamedTuple):
+    """An adapter's files, apart from their metadata. Without a `salt`, `obstacle` says why they name no adapter."""
 
-    state: tuple[object, ...]
-    salt: bytes | None
+    salt: bytes | None = None
+    places: tuple[tuple[int, int], ...] = ()
+    obstacle: str = ""
+
+
+_ABSENT = Files(obstacle="its files are not in a directory on this host; give its path instead of a name")
 
 
 class Adapters:
@@ -53,40 +54,35 @@ class Adapters:
         self._full = full
         self.numbers = AdapterNumbers()
         self.written = WrittenAdapters()
-        self._seen: dict[str, Seen] = {}
-        self._when_added: dict[str, dict[int, tuple[object, ...]]] = {}
+        self._last_read: dict[str, tuple[object, Files]] = {}
+        self._seen: dict[str, Files] = {}
+        """By path: the files at the first request. They lose their salt if nothing tells what the engine computes with."""
+        self._when_added: dict[str, dict[int, Files]] = {}
         """By path and number: the files that the ranks have read. They keep one copy for each number."""
         self._paths_of_name: dict[str, set[str]] = {}
 
     def added(self, lora: "LoRARequest") -> None:
         """vLLM's `add_lora` has succeeded."""
-        needs_digest = self._needs_digest(lora)
+        files = self._files_of(lora)
+        # Files cannot name the adapter if it has come as tensors, or if its path has had other content.
+        has_tensors = bool(getattr(lora, "lora_tensors", None))
+        needs_digest = files.salt is None or has_tensors or self._seen.get(lora.lora_path, files) != files
         if needs_digest:
             self.written.expect_write()
         if needs_digest or lora.load_inplace:
             self.written.removed(lora.lora_int_id)
         self.written.may_load(lora.lora_int_id, in_place=False)
         self.written.loaded([lora])
-        states = self._when_added.setdefault(lora.lora_path, {})
-        if lora.load_inplace or lora.lora_int_id not in states:
-            with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
-                states[lora.lora_int_id] = _state(lora)
+        by_number = self._when_added.setdefault(lora.lora_path, {})
+        if lora.load_inplace or lora.lora_int_id not in by_number:
+            by_number[lora.lora_int_id] = files
         self._give_up(self.numbers.added(lora), _OTHER_ADAPTER)
-
-    def _needs_digest(self, lora: "LoRARequest") -> bool:
-        """Whether files cannot name the added adapter: it has come as tensors, or its path has had other content."""
-        with contextlib.suppress(OSError, RuntimeError):
-            state = _state(lora)
-            seen = self._seen.get(lora.lora_path)
-            return not state or bool(getattr(lora, "lora_tensors", None)) or (seen is not None and seen.state != state)
-        return True
 
     def failed_to_add(self, lora: "LoRARequest") -> None:
         """vLLM's `add_lora` has failed. Some ranks may have read the files, and other ranks keep what they had."""
         self.written.may_be_removed()
-        with contextlib.suppress(OSError, RuntimeError):  # the first request reports it
-            if state := _state(lora):
-                self._when_added.setdefault(lora.lora_path, {}).setdefault(lora.lora_int_id, state)
+        if (files := self._files_of(lora)) is not _ABSENT:
+            self._when_added.setdefault(lora.lora_path, {}).setdefault(lora.lora_int_id, files)
         self._give_up(self.numbers.failed_to_add(lora), _OTHER_ADAPTER)
 
     def removed(self, lora_int_id: int) -> None:
@@ -111,7 +107,7 @@ class Adapters:
     def ended(self, request: "Request") -> None:
         """vLLM computes nothing more for this request with an adapter."""
         lora = request.lora_request
-        ran_alone = request.num_output_tokens > 0 and self._seen.get(lora.lora_path, Seen((), None)).salt is not None
+        ran_alone = request.num_output_tokens > 0 and self._seen.get(lora.lora_path, _ABSENT).salt is not None
         self.numbers.ended(request.request_id, lora, ran_alone=ran_alone)
 
     def may_mix_media(self, request: "Request") -> bool:
@@ -126,30 +122,37 @@ class Adapters:
         return b"" if lora is None else self.written.salt(lora, self._salt_of_files)
 
     def _salt_of_files(self, lora: "LoRARequest") -> bytes | None:
-        """The first call for a path reads the adapter. Later calls look at its files' sizes, times and inodes."""
         path = lora.lora_path
-        if path not in self._seen or self._seen[path].salt is not None:
-            try:
-                self._check(lora)
-            except (OSError, ValueError, RuntimeError) as error:
-                # vLLM may be done with them: no reason to end a request
-                self._give_up([path], f"its files cannot be read ({error})")
+        seen = self._seen.get(path)
+        if seen is None or seen.salt is not None:
+            files = self._files_of(lora)
+            if files.salt is None:
+                self._give_up([path], files.obstacle)
+            elif any(files != earlier for earlier in ([seen] if seen else self._when_added.get(path, {}).values())):
+                self._give_up([path], "its files or their form changed; load the new ones under another path")
+            else:
+                self._seen[path] = files
         return self._seen[path].salt
 
-    def _check(self, lora: "LoRARequest") -> None:
-        path, state = lora.lora_path, _state(lora)
-        seen = self._seen.get(path)
-        if not state:
-            self._give_up([path], "its files are not in a directory on this host; give its path instead of a name")
-        elif any(state != earlier for earlier in ([seen.state] if seen else self._when_added.get(path, {}).values())):
-            self._give_up([path], "its files or their form changed; load the new ones under another path")
-        elif seen is None:
-            self._seen[path] = Seen(state, _content(Path(path).expanduser(), lora, full=self._full))
+    def _files_of(self, lora: "LoRARequest") -> Files:
+        """It reads the files again whenever their sizes, times or inodes have changed."""
+        try:
+            if not (states := _states(lora)):
+                return _ABSENT
+            when, files = self._last_read.get(lora.lora_path, (None, _ABSENT))
+            if when != (now := (lora.is_3d_lora_weight, states)):
+                earlier, files = files, Files(_content(lora, full=self._full), tuple(s.without_times() for s in states))
+                if files != earlier and _states(lora) != states:  # vLLM may have read other bytes
+                    return Files(obstacle="its files have changed while they were read; load them under another path")
+                self._last_read[lora.lora_path] = now, files
+        except (OSError, ValueError, RuntimeError) as error:  # vLLM may be done with them: no reason to end a request
+            return Files(obstacle=f"its files cannot be read ({error})")
+        return files
 
     def _give_up(self, paths: Iterable[str], why: str) -> None:
         for path in paths:
             if path not in self._seen or self._seen[path].salt is not None:
-                self._seen[path] = Seen((), None)
+                self._seen[path] = Files()
                 logger.warning(
                     "kvledger: until the engine restarts or reads the adapter in the ranks, blocks of the adapter with "
                     "lora_path %s are neither stored nor loaded: %s",
@@ -158,21 +161,20 @@ class Adapters:
                 )
 
 
-def _files(path: Path) -> list[Path]:
-    if not path.is_dir():
-        return []
-    return sorted(p for p in path.iterdir() if p.name == CONFIG or p.suffix in SUFFIXES)
+def _files(lora: "LoRARequest") -> list[Path]:
+    """Raises RuntimeError for `~` without a home folder."""
+    path = Path(lora.lora_path).expanduser()
+    return sorted(p for p in path.iterdir() if p.name == CONFIG or p.suffix in SUFFIXES) if path.is_dir() else []
 
 
-def _state(lora: "LoRARequest") -> tuple[object, ...]:
-    """Changes whenever vLLM would read something else. Empty without files; RuntimeError for `~` without a home folder."""
-    files = _files(Path(lora.lora_path).expanduser())
-    return (lora.is_3d_lora_weight, *map(state_of_file, files)) if files else ()
+def _states(lora: "LoRARequest") -> list[FileState]:
+    return [FileState.of(file) for file in _files(lora)]
 
 
-def _content(path: Path, lora: "LoRARequest", *, full: bool) -> bytes:
-    files = _files(path)
-    config = json.loads((path / CONFIG).read_text(encoding="utf-8")) if path / CONFIG in files else {}
+def _content(lora: "LoRARequest", *, full: bool) -> bytes:
+    files = _files(lora)
+    texts = (file.read_text(encoding="utf-8") for file in files if file.name == CONFIG)
+    config = json.loads(next(texts, "{}"))
     if not isinstance(config, dict):
         raise ValueError(f"{CONFIG} holds no JSON object")
     facts = {

@@ -16,6 +16,7 @@ from pathlib import Path
 from kvledger.runtime import trust
 from kvledger.runtime.access import Access
 from kvledger.runtime.clock import running_time, wait_running
+from kvledger.runtime.file_watch import FileState
 from kvledger.secret import Secret
 from kvledger.settings.config import Settings
 from kvledger.settings.secret_file import read_secrets
@@ -33,12 +34,6 @@ _READING = threading.Lock()
 def cache_folder() -> Path:
     """The default folder: `$XDG_CACHE_HOME/kvledger`, or else below `~/.cache`. RuntimeError without both."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvledger"
-
-
-def state_of_file(path: Path) -> list[int]:
-    """Changes whenever the file is written or replaced. It lacks the device's number, which changes with each mount."""
-    stat = path.stat()
-    return [stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino]
 
 
 @dataclass(frozen=True)
@@ -65,7 +60,7 @@ class DigestCache:
         paths = json.dumps([kind, *(str(file.resolve()) for file in files)])
 
         def look() -> str:
-            return json.dumps([paths, *map(state_of_file, files)])
+            return json.dumps([paths, *map(FileState.of, files)])
 
         name = hashlib.sha256(f"{paths} {self.secret}".encode()).hexdigest()[:32]
         with _one_thread():
@@ -73,6 +68,7 @@ class DigestCache:
             if (self, state) in _KNOWN:
                 return _KNOWN[self, state]
             with self._folder(name) as folder:
+                state = look()  # after a chmod during the wait, each rank would read the files in vain
                 digest = None if folder is None else self._read(folder, name, state)
                 if digest is None:
                     digest = compute()

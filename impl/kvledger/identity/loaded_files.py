@@ -3,24 +3,24 @@
 vLLM reads config.json in the process that starts the engine, and the weights in each rank. kvledger's facts are due
 minutes later. So it notes the files at both moments, on the model's configuration, and checks that note at the end. It
 also begins the weights' digest when the load begins.
+
+A weight file with new times is read again. It is unchanged if the result equals that of a reading which had ended before.
+Without such a reading, both may have missed bytes that vLLM has got, so only the kernel can tell that nobody has written.
 """
 
 import contextlib
 import threading
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-import psutil
+from typing import TYPE_CHECKING, Any
 
 from kvledger.errors import UnsupportedError
 from kvledger.identity import config_files
 from kvledger.identity.checkpoints import Source, files_of, is_of_training, place_of, weights_facts
-from kvledger.identity.digest_cache import state_of_file
 from kvledger.identity.hub import snapshot_commit
 from kvledger.identity.versions import release_facts
+from kvledger.runtime.file_watch import FileWatch, is_newer_than_process
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import loading
 from kvledger.vllm_glue.compat import draft_has_kv
@@ -36,12 +36,11 @@ _CONFIG_NOTE, _LOAD_NOTE = "kvledger_config_files", "kvledger_weight_files"
 class _Load:
     """What a rank knows about the load of one model."""
 
-    states: dict[Path, list[int]] = field(default_factory=dict)
-    """Each weight file as it was before vLLM could read it."""
-    sources: list[Source] = field(default_factory=list)
-
-    def note(self, files: Iterable[Path]) -> None:
-        self.states = {file: state_of_file(file) for file in files} | self.states
+    watch: FileWatch = field(default_factory=FileWatch)
+    """It has each weight file from before vLLM could read it."""
+    sources: tuple[Source, ...] = ()
+    facts: dict[tuple[Source, ...], dict[str, Any]] = field(default_factory=dict)
+    """The weights' facts that are known to describe the files as they were then, by the sources that they cover."""
 
 
 _loading: list[tuple["ModelConfig", "LoadConfig", Settings]] = []
@@ -77,7 +76,7 @@ def begin_load(vllm_config: "VllmConfig", settings: Settings | None) -> None:
     for model, load, _ in _loading:
         vars(model)[_LOAD_NOTE] = note = _Load()
         with contextlib.suppress(OSError, ValueError, KeyError):  # files without a note count as changed
-            note.note(_watched(model, load))
+            note.watch.add(_watched(model, load))
     _begin_digests()
 
 
@@ -86,9 +85,9 @@ def loader_found(name: str, folder: str, files: Iterable[str]) -> None:
     source = Source(name, Path(folder), tuple(map(Path, files)))
     for model, load, _ in [one for one in _loading if one[0].model == name] or _loading[:1]:
         note = vars(model)[_LOAD_NOTE]
-        note.sources.append(source)
         with contextlib.suppress(OSError, ValueError, KeyError):
-            note.note([*source.files, *_watched(model, load)])  # the loader may just have downloaded them
+            note.watch.add([*source.files, *_watched(model, load)])  # the loader may just have downloaded them
+        note.sources += (source,)
     _begin_digests()
 
 
@@ -102,7 +101,10 @@ def _begin_digests() -> None:
     def find_facts(models: list[tuple["ModelConfig", "LoadConfig", Settings]]) -> None:
         for model, load, settings in models:
             with contextlib.suppress(Exception):  # the connector repeats these calls, and reports what is wrong
-                weights_facts(model, load, settings, sources_of(model))
+                note, sources = vars(model)[_LOAD_NOTE], sources_of(model)
+                facts = weights_facts(model, load, settings, sources)
+                if all(map(note.watch.is_untouched, note.watch.states)):
+                    note.facts.setdefault(sources, facts)
                 release_facts(model)
 
     if _loading:
@@ -113,14 +115,14 @@ def sources_of(model: "ModelConfig") -> tuple[Source, ...]:
     return tuple(vars(model).get(_LOAD_NOTE, _Load()).sources)
 
 
-def check_unchanged(model: "ModelConfig", load: "LoadConfig") -> None:
-    """Call this after the model's facts have been found.
+def check_unchanged(model: "ModelConfig", load: "LoadConfig", weights: dict[str, Any]) -> None:
+    """Call this after the model's facts have been found. `weights` has those of its weights.
 
     Raises:
         UnsupportedError: these facts may describe other files than vLLM has read.
     """
     _loading.clear()  # a later reload is an update, which the scheduler follows
-    if changed := _changed_config(model) or _changed_weights(model, load):
+    if changed := _changed_weights(model, load, weights) or _changed_config(model):
         remedy = (
             f"{changed} has changed while the engine was starting, so nothing tells what the engine has loaded; "
             "restart it when the model's files are complete, and the same on all of its hosts"
@@ -137,22 +139,19 @@ def _changed_config(model: "ModelConfig") -> str | None:
     return next((name for name in sorted(names) if before.get(name) != now.get(name)), None)
 
 
-def _changed_weights(model: "ModelConfig", load: "LoadConfig") -> Path | None:
+def _changed_weights(model: "ModelConfig", load: "LoadConfig", weights: dict[str, Any]) -> Path | None:
     note: _Load | None = vars(model).get(_LOAD_NOTE)
     if note is None and not loading.is_unwatched():  # a program asks for the facts, and has loaded no model
         return None
     # Other loaders than the default one download into the Hub's cache without a sign.
     files = [] if snapshot_commit(place_of(model, load)) else _watched(model, load)
     if note is None:  # VLLM_PLUGINS leaves kvledger out, so only the files' times can tell
-        started = _start_of_process()
-        return next((file for file in files if file.stat().st_ctime > started), None)
-    for file in [*note.states, *files]:
-        if not file.exists() or state_of_file(file) != note.states.get(file):
+        return next(filter(is_newer_than_process, files), None)
+    watch, earlier = note.watch, note.facts.get(note.sources)
+    watch.stop()
+    for file in [*watch.states, *files]:
+        is_same = watch.is_untouched(file) or (weights == earlier if earlier else watch.has_only_new_metadata(file))
+        if not is_same or watch.is_rewritten(file):
             return file
+    note.facts[note.sources] = weights  # for another connector of this engine, because the watch has ended
     return None
-
-
-def _start_of_process() -> float:
-    """On the clock of the files. psutil's own figure may be a second early, because it counts from a rounded boot time."""
-    since_boot: float = psutil.Process().create_time() - psutil.boot_time()
-    return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot

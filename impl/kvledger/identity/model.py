@@ -36,7 +36,7 @@ def model_facts(model: "ModelConfig", load: "LoadConfig", settings: Settings) ->
             "config": config_facts(model, load),
             "overrides": override_facts(model, settings),
         }
-        check_unchanged(model, load)
+        check_unchanged(model, load, weights)
     except UnsupportedError:
         raise
     except (OSError, ValueError) as error:

@@ -1,10 +1,11 @@
-"""Says which kind of file system `disk_dir` is on, and what is wrong with that place."""
+"""Says which kind of file system a path is on, and what is wrong with that place for `disk_dir`."""
 
 from pathlib import Path
 
 IN_MEMORY = ("tmpfs", "ramfs")
 NETWORKED = ("nfs", "ceph", "lustre", "cifs", "smb", "gpfs", "beegfs", "weka", "fuse.", "9p", "virtiofs")
 """The beginnings of types in /proc/self/mounts."""
+_LOCAL = (*IN_MEMORY, "btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "xfs", "zfs")
 _MOUNTS = Path("/proc/self/mounts")
 
 
@@ -22,6 +23,11 @@ def warnings(path: Path, mounts: Path = _MOUNTS) -> list[str]:
 
 def is_networked(path: Path) -> bool:
     return _file_system(path.resolve(), _MOUNTS).startswith(NETWORKED)
+
+
+def is_local(path: Path) -> bool:
+    """Whether no other host can write here. An unknown file system is neither local nor networked."""
+    return _file_system(path.resolve(), _MOUNTS) in _LOCAL
 
 
 def is_mount_point(path: Path) -> bool:

@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 from vllm.lora.request import LoRARequest
 
+from kvledger.identity import weights
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames
 from tests.support.plans import make_plan
-from tests.unit.identity.engines import make_adapter
+from tests.unit.identity.engines import make_adapter, poke
 
 HASHES = [bytes([i]) * 32 for i in range(8)]
 PLAN = make_plan()
@@ -59,6 +60,39 @@ def test_an_adapter_that_changes_under_a_running_engine_is_shared_no_more(tmp_pa
     assert names(adapters, lora(make_adapter(folder))) is None, "a block may have been computed with either adapter"
     assert len(caplog.records) == 1
     assert names(adapters, None) is HASHES, "without an adapter the names are the block hashes"
+
+
+FIRST_SIGHTS = {"request": Adapters.salt, "add_lora": Adapters.added}
+
+
+def overwrite(file: Path) -> None:
+    """In place, with the same size and the old mtime."""
+    times = file.stat()
+    poke(file, times.st_size - 1, 1)
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+
+
+@pytest.mark.parametrize("first", FIRST_SIGHTS)
+@pytest.mark.parametrize(
+    "change", [lambda file: file.chmod(0o640), os.utime, overwrite], ids=["chmod", "touch", "write"]
+)
+def test_only_a_change_of_content_costs_an_adapter_its_names(tmp_path, first, change):
+    adapters, folder = Adapters(), make_adapter(tmp_path)
+    before = named_by_a_new_engine(folder)
+    FIRST_SIGHTS[first](adapters, lora(folder))
+    change(folder / "adapter_model.safetensors")
+    assert list(names(adapters, lora(folder)) or ()) == ([] if change is overwrite else before)
+
+
+@pytest.mark.parametrize("first", FIRST_SIGHTS)
+def test_an_adapter_that_is_overwritten_during_its_first_reading_is_not_shared(tmp_path, monkeypatch, first):
+    adapters, folder, read = Adapters(), make_adapter(tmp_path), weights.in_parallel
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            weights, "in_parallel", lambda *given: overwrite(folder / "adapter_model.safetensors") or read(*given)
+        )
+        FIRST_SIGHTS[first](adapters, lora(folder))
+    assert names(adapters, lora(folder)) is None
 
 
 def test_a_path_that_is_read_in_two_forms_is_shared_no_more(tmp_path):

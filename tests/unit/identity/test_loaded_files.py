@@ -1,6 +1,9 @@
 """The facts describe the files that vLLM has read, where it has found them. vLLM's own loader finds the files here."""
 
 import json
+import mmap
+import os
+import subprocess
 import sys
 import threading
 from types import SimpleNamespace
@@ -9,8 +12,9 @@ import pytest
 from vllm import envs
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
-from kvledger.identity import loaded_files, weights
+from kvledger.identity import hub, loaded_files, weights
 from kvledger.identity.model import model_facts
+from kvledger.runtime import file_watch
 from kvledger.settings.loading import load_settings
 from kvledger.vllm_glue import loading
 from tests.support.limits import HANG_S
@@ -51,12 +55,16 @@ class Start:
         return model_facts(model or self.config.model_config, self.config.load_config, SETTINGS)
 
 
-@pytest.fixture
-def model(tmp_path):
-    yield make_model(tmp_path / "m")
+def await_digests():
     for thread in threading.enumerate():
         if thread.name == "kvledger-digest":
             thread.join(HANG_S)
+
+
+@pytest.fixture
+def model(tmp_path):
+    yield make_model(tmp_path / "m")
+    await_digests()
 
 
 def replace_the_weights(model):
@@ -89,6 +97,103 @@ def test_a_file_that_changes_after_the_load_is_refused(model, tmp_path, change, 
     with refuses("model", naming="has changed while the engine was starting"):
         start.facts()
     assert Start(folder).load().facts()
+
+
+def overwrite(file, data=b"\x77"):
+    """In place, with the same size and the old mtime, as `rsync --inplace --times` does."""
+    times = file.stat()
+    with file.open("r+b") as content:
+        content.seek(100_000)
+        content.write(data)
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+
+
+def overwrite_through_a_mapping(file):
+    times = file.stat()
+    with file.open("r+b") as content, mmap.mmap(content.fileno(), 0) as mapped:
+        mapped[100_000] ^= 1
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+
+
+def overwrite_and_restore(file):
+    old = file.read_bytes()[100_000:100_001]
+    overwrite(file)
+    overwrite(file, old)
+
+
+def swap_and_restore(file):
+    aside = (file := file.resolve()).rename(file.with_name("aside"))
+    save_tensors(file, 1)
+    aside.replace(file)
+
+
+METADATA = {
+    "chmod": lambda file: file.chmod(file.stat().st_mode),
+    "chown": lambda file: os.chown(file, os.getuid(), os.getgid()),
+    "utime": os.utime,
+    "touch": lambda file: subprocess.run(["touch", file], check=True, timeout=HANG_S),
+    "link": lambda file: file.with_name("link").hardlink_to(file.resolve()),
+    "xattr": lambda file: os.setxattr(file, "user.backup", b"1"),
+}
+
+
+@pytest.fixture(params=["folder", "hub"])
+def folder(request, model, tmp_path):
+    return model if request.param == "folder" else make_snapshot(tmp_path / "hub", COMMIT_A)
+
+
+@pytest.fixture
+def start_with(folder, monkeypatch):
+    """A start in which the weight file gets a change after vLLM has read it, and before or after kvledger has."""
+
+    def start_with(change, *, is_digest_done, is_local=True):
+        if not is_local:  # the kernel reports nothing of what another host does to a file
+            monkeypatch.setattr(file_watch._libc, "inotify_add_watch", lambda *_: 1)
+        has_begun, may_read = threading.Event(), threading.Event()
+        in_parallel = weights.in_parallel
+
+        def delayed(*arguments):
+            has_begun.set()
+            assert may_read.wait(HANG_S)
+            return in_parallel(*arguments)
+
+        for module in (weights, hub):
+            monkeypatch.setattr(module, "in_parallel", delayed)
+        start, file = Start(folder).load(), folder / "model.safetensors"
+        try:
+            assert has_begun.wait(HANG_S)
+            if is_digest_done:
+                may_read.set()
+                await_digests()
+            change(file)
+        finally:
+            may_read.set()
+        return start
+
+    return start_with
+
+
+@pytest.mark.parametrize(("is_digest_done", "is_local"), [(True, True), (False, True), (True, False)])
+@pytest.mark.parametrize("name", METADATA)
+def test_a_change_of_metadata_keeps_the_facts(folder, start_with, name, is_digest_done, is_local):
+    start = start_with(METADATA[name], is_digest_done=is_digest_done, is_local=is_local)
+    assert start.facts() == start.facts() == Start(folder).facts()
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@pytest.mark.parametrize("is_digest_done", [True, False])
+@pytest.mark.parametrize("change", [overwrite, overwrite_through_a_mapping])
+def test_a_write_that_looks_like_a_change_of_metadata_is_refused(start_with, change, is_digest_done, is_local):
+    start = start_with(change, is_digest_done=is_digest_done, is_local=is_local)
+    with refuses("model", naming="model.safetensors has changed"):
+        start.facts()
+
+
+@pytest.mark.parametrize("change", [overwrite_and_restore, swap_and_restore])
+def test_weights_that_were_others_for_a_while_are_refused(start_with, change):
+    start = start_with(change, is_digest_done=True)
+    with refuses("model", naming="model.safetensors has changed"):
+        start.facts()
 
 
 @pytest.mark.parametrize("change", [edit_the_config, add_a_quantization])
@@ -157,9 +262,7 @@ def test_without_the_plugin_a_file_that_is_newer_than_the_process_is_refused(mod
 def test_the_digest_runs_beside_the_load_and_never_again(model, monkeypatch):
     reads = counted_reads(monkeypatch)
     start = Start(model).load()
-    for thread in threading.enumerate():
-        if thread.name == "kvledger-digest":
-            thread.join(HANG_S)
+    await_digests()
     size = sum(tensor.nbytes for tensor in tensors().values())
     assert sum(reads) == size
     facts = start.facts()
