@@ -4,10 +4,12 @@ import hashlib
 import json
 import logging
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvledger.identity.adapter_numbers import AdapterNumbers
+from kvledger.identity.ranks import Ranks
 from kvledger.identity.weights import SUFFIXES, weights_digest
 from kvledger.identity.written_adapters import WrittenAdapters
 from kvledger.runtime.file_watch import FileState
@@ -54,6 +56,7 @@ class Adapters:
         self._full = full
         self.numbers = AdapterNumbers()
         self.written = WrittenAdapters()
+        self.remote_ranks: Ranks | None = None
         self._last_read: dict[str, tuple[object, Files]] = {}
         self._seen: dict[str, Files] = {}
         """By path: the files at the first request. They lose their salt if nothing tells what the engine computes with."""
@@ -144,6 +147,9 @@ class Adapters:
                 earlier, files = files, Files(_content(lora, full=self._full), tuple(s.without_times() for s in states))
                 if files != earlier and _states(lora) != states:  # vLLM may have read other bytes
                     return Files(obstacle="its files have changed while they were read; load them under another path")
+                ranks = self.remote_ranks if files != earlier else None
+                if ranks and not ranks.all_find(files.salt, partial(Adapters(full=self._full).salt, lora)):
+                    return Files(obstacle="its files differ between the engine's hosts; give all hosts the same files")
                 self._last_read[lora.lora_path] = now, files
         except (OSError, ValueError, RuntimeError) as error:  # vLLM may be done with them: no reason to end a request
             return Files(obstacle=f"its files cannot be read ({error})")

@@ -49,6 +49,7 @@ def answer(worker: Any, ticket: str, subject: str, argument: Any) -> tuple[str, 
         "others": lambda: read_weights(worker, with_parameters=False),
         "adapters": lambda: read_adapters(worker, argument),
         "code": lambda: foreign_code(worker),
+        "files": argument,
         "method": lambda: is_empty_method(worker, argument),
     }
     return ticket, questions[subject]()
@@ -139,6 +140,10 @@ class Ranks:
         """What each rank has found."""
         answers = self._ask("code", ForeignCode, None)
         return [ForeignCode.unknown(answers)] if isinstance(answers, str) else answers
+
+    def all_find(self, digest: bytes | None, read: Callable[[], bytes | None]) -> bool:
+        """Whether `read` gives this digest on each rank's host."""
+        return self._ask("files", bytes, read) == [digest] * self._count
 
     def is_empty(self, method: str) -> bool:
         """Whether this method of the workers does nothing, as with a liveness probe."""

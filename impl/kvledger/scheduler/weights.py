@@ -42,6 +42,8 @@ class Weights:
         """Read the weights that the ranks have now, which are those of the namespace, and begin to watch them."""
         settings = self._context.settings
         self.ranks = ranks
+        if self._context.engine.has_core and self._context.engine.facts.spans_hosts:
+            self.adapters.remote_ranks = ranks
         if not self._context.plan.groups:
             ranks.obstacle = "this engine neither saves nor loads"
         elif settings.read_weights:

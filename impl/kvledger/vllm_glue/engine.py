@@ -31,6 +31,8 @@ class Facts:
 
     kv_role: str | None = "kv_both"
     ranks: int = 1
+    spans_hosts: bool = False
+    """Whether the ranks may be on other hosts than the scheduler, and so may see other files."""
     steps_in_flight: int = 1
     step_tokens: int = 8192
     is_by_priority: bool = False
@@ -64,6 +66,7 @@ class Facts:
         return cls(
             kv_role=vllm_config.kv_transfer_config.kv_role,
             ranks=stages * parallel.tensor_parallel_size * parallel.prefill_context_parallel_size,
+            spans_hosts=parallel.nnodes > 1 or parallel.use_ray,
             steps_in_flight=vllm_config.max_concurrent_batches,
             step_tokens=getattr(scheduler, "max_num_scheduled_tokens", None) or scheduler.max_num_batched_tokens,
             is_by_priority=scheduler.policy == "priority",

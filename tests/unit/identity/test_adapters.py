@@ -1,6 +1,8 @@
 """Adapters by content: names of blocks change with what lies behind an adapter's name and path."""
 
+import contextlib
 import os
+import pickle
 from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,8 +14,10 @@ from vllm.lora.request import LoRARequest
 from kvledger.identity import weights
 from kvledger.identity.adapters import Adapters
 from kvledger.identity.names import BlockNames
+from kvledger.vllm_glue.engine import Engine, Facts
 from tests.support.plans import make_plan
 from tests.unit.identity.engines import make_adapter, poke
+from tests.unit.identity.follower import make_weights
 
 HASHES = [bytes([i]) * 32 for i in range(8)]
 PLAN = make_plan()
@@ -93,6 +97,34 @@ def test_an_adapter_that_is_overwritten_during_its_first_reading_is_not_shared(t
         )
         FIRST_SIGHTS[first](adapters, lora(folder))
     assert names(adapters, lora(folder)) is None
+
+
+class TwoHosts:
+    """Stands for vLLM's engine core and its executor. Each rank has its own working directory, as if on its own host."""
+
+    def __init__(self, homes: list[Path]) -> None:
+        self.model_executor, self._homes = self, homes
+
+    def collective_rpc(self, question: Any, _timeout_s: float, arguments: tuple[Any, ...]) -> list[Any]:
+        answers = []
+        for home in self._homes:
+            with contextlib.chdir(home):
+                answers.append(question(None, *pickle.loads(pickle.dumps(arguments))))
+        return answers
+
+
+@pytest.mark.parametrize("first", FIRST_SIGHTS)
+@pytest.mark.parametrize("scale", [1.0, 1.5, None], ids=["same", "other", "missing"])
+def test_an_adapter_is_shared_only_if_all_hosts_have_the_same_files(tmp_path, monkeypatch, first, scale):
+    homes, path = [tmp_path / "alpha", tmp_path / "beta"], Path("adapter")
+    make_adapter(homes[0] / path)
+    make_adapter(homes[1] / (path if scale else "elsewhere"), scale=scale or 1.0)
+    monkeypatch.chdir(homes[0])
+    core = TwoHosts(homes)
+    adapters = make_weights(Engine(Facts(ranks=2, spans_hosts=True), core), read_weights=False).adapters
+    FIRST_SIGHTS[first](adapters, lora(path))
+    make_adapter(homes[1] / path)  # too late, because the rank has loaded what it had
+    assert (names(adapters, lora(path)) is not None) == (scale == 1.0)
 
 
 def test_a_path_that_is_read_in_two_forms_is_shared_no_more(tmp_path):
