@@ -3,7 +3,7 @@
 import hashlib
 import json
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -23,8 +23,6 @@ logger = logging.getLogger(__name__)
 CONFIG = "adapter_config.json"
 # Of the adapter's configuration: names of things, no numbers.
 _VOLATILE = ("base_model_name_or_path", "revision", "peft_version", "inference_mode")
-
-
 _OTHER_ADAPTER = (
     "vLLM may compute a request for this path with another adapter that has the same number; let the requests of an adapter "
     "end before you replace it, or load the new adapter under another name"
@@ -32,10 +30,11 @@ _OTHER_ADAPTER = (
 
 
 class Files(NamedTuple):
-    """An adapter's files, apart from their metadata. Without a `salt`, `obstacle` says why they name no adapter."""
+    """An adapter's files. Without a `salt`, `obstacle` says why they name no adapter."""
 
     salt: bytes | None = None
-    places: tuple[tuple[int, int], ...] = ()
+    states: Mapping[Path, FileState] = {}
+    """Those of the first reading of this content. So files that had other content in between differ from their former selves."""
     obstacle: str = ""
 
 
@@ -68,8 +67,8 @@ class Adapters:
         """vLLM's `add_lora` has succeeded."""
         files = self._files_of(lora)
         # Files cannot name the adapter if it has come as tensors, or if its path has had other content.
-        has_tensors = bool(getattr(lora, "lora_tensors", None))
-        needs_digest = files.salt is None or has_tensors or self._seen.get(lora.lora_path, files) != files
+        seen = self._seen.get(lora.lora_path, files)
+        needs_digest = files.salt is None or bool(getattr(lora, "lora_tensors", None)) or seen != files
         if needs_digest:
             self.written.expect_write()
         if needs_digest or lora.load_inplace:
@@ -139,20 +138,22 @@ class Adapters:
 
     def _files_of(self, lora: "LoRARequest") -> Files:
         """It reads the files again whenever their sizes, times or inodes have changed."""
+        when, files = self._last_read.pop(lora.lora_path, (None, _ABSENT))
         try:
             if not (states := _states(lora)):
                 return _ABSENT
-            when, files = self._last_read.get(lora.lora_path, (None, _ABSENT))
-            if when != (now := (lora.is_3d_lora_weight, states)):
-                earlier, files = files, Files(_content(lora, full=self._full), tuple(s.without_times() for s in states))
-                if files != earlier and _states(lora) != states:  # vLLM may have read other bytes
+            now = lora.is_3d_lora_weight, states
+            salt = files.salt if when == now else _content(lora, states, full=self._full)
+            if salt != files.salt or not all(new.is_same_file(files.states.get(at)) for at, new in states.items()):
+                if _states(lora) != states:  # vLLM may have read other bytes
                     return Files(obstacle="its files have changed while they were read; load them under another path")
-                ranks = self.remote_ranks if files != earlier else None
-                if ranks and not ranks.all_find(files.salt, partial(Adapters(full=self._full).salt, lora)):
+                read = partial(Adapters(full=self._full).salt, lora)
+                if self.remote_ranks and not self.remote_ranks.all_find(salt, read):
                     return Files(obstacle="its files differ between the engine's hosts; give all hosts the same files")
-                self._last_read[lora.lora_path] = now, files
+                files = Files(salt, states)
         except (OSError, ValueError, RuntimeError) as error:  # vLLM may be done with them: no reason to end a request
             return Files(obstacle=f"its files cannot be read ({error})")
+        self._last_read[lora.lora_path] = now, files
         return files
 
     def _give_up(self, paths: Iterable[str], why: str) -> None:
@@ -167,18 +168,14 @@ class Adapters:
                 )
 
 
-def _files(lora: "LoRARequest") -> list[Path]:
+def _states(lora: "LoRARequest") -> dict[Path, FileState]:
     """Raises RuntimeError for `~` without a home folder."""
     path = Path(lora.lora_path).expanduser()
-    return sorted(p for p in path.iterdir() if p.name == CONFIG or p.suffix in SUFFIXES) if path.is_dir() else []
+    files = sorted(path.iterdir()) if path.is_dir() else []
+    return {file: FileState.of(file) for file in files if file.name == CONFIG or file.suffix in SUFFIXES}
 
 
-def _states(lora: "LoRARequest") -> list[FileState]:
-    return [FileState.of(file) for file in _files(lora)]
-
-
-def _content(lora: "LoRARequest", *, full: bool) -> bytes:
-    files = _files(lora)
+def _content(lora: "LoRARequest", files: Collection[Path], *, full: bool) -> bytes:
     texts = (file.read_text(encoding="utf-8") for file in files if file.name == CONFIG)
     config = json.loads(next(texts, "{}"))
     if not isinstance(config, dict):

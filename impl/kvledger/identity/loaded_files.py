@@ -104,7 +104,7 @@ def _begin_digests() -> None:
                 note, sources = vars(model)[_LOAD_NOTE], sources_of(model)
                 facts = weights_facts(model, load, settings, sources)
                 if all(map(note.watch.is_untouched, note.watch.states)):
-                    note.facts.setdefault(sources, facts)
+                    note.facts = {sources: facts} | note.facts  # a model's constructor may be copying the note
                 release_facts(model)
 
     if _loading:
@@ -125,7 +125,7 @@ def check_unchanged(model: "ModelConfig", load: "LoadConfig", weights: dict[str,
     if changed := _changed_weights(model, load, weights) or _changed_config(model):
         remedy = (
             f"{changed} has changed while the engine was starting, so nothing tells what the engine has loaded; "
-            "restart it when the model's files are complete, and the same on all of its hosts"
+            "restart it when the model's files and their metadata are final, and the same on all of its hosts"
         )
         raise UnsupportedError("model", model.model, remedy)
 

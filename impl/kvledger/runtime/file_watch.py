@@ -5,6 +5,7 @@ knows only what happens on this host.
 """
 
 import ctypes
+import itertools
 import os
 import struct
 import time
@@ -40,9 +41,9 @@ class FileState(NamedTuple):
         stat = path.stat()
         return cls(stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_ino)
 
-    def without_times(self) -> tuple[int, int]:
-        """The part that no change of metadata alters."""
-        return self.size, self.inode
+    def is_same_file(self, other: "FileState | None") -> bool:
+        """Whether the two states differ at most in their times, which is all that a change of metadata alters."""
+        return other is not None and (self.size, self.inode) == (other.size, other.inode)
 
 
 class FileWatch:
@@ -53,7 +54,7 @@ class FileWatch:
         """Each file as it was at `add`. Any thread may read it, because `add` makes a new dictionary."""
         self._descriptor = -1
         self._numbers: dict[Path, int] = {}
-        self._events: defaultdict[int, int] = defaultdict(int)
+        self._events: defaultdict[int, list[int]] = defaultdict(list)
 
     def __reduce__(self) -> tuple[type, tuple[()], dict[str, object]]:
         """A copy has only the states, because the events can be read only once."""
@@ -78,27 +79,28 @@ class FileWatch:
         descriptor, self._descriptor = self._descriptor, -1
         with open(descriptor, "rb", buffering=0) as events:
             for number, kind, *_ in _EVENT.iter_unpack(events.read() or b""):
-                self._events[number] |= kind
+                self._events[number].append(kind)
 
     def is_untouched(self, file: Path) -> bool:
         return file.exists() and FileState.of(file) == self.states.get(file)
 
     def is_rewritten(self, file: Path) -> bool:
         """Whether the file is known to be new, gone, replaced or written."""
-        if file not in self.states or not file.exists() or self._events_of(file) & _WRITTEN:
-            return True
-        return FileState.of(file).without_times() != self.states[file].without_times()
+        is_same_file = file.exists() and FileState.of(file).is_same_file(self.states.get(file))
+        return not is_same_file or any(kind & _WRITTEN for kind in self._events_of(file))
 
     def has_only_new_metadata(self, file: Path) -> bool:
         """Whether the file's metadata is known to have changed, and its content is known to be the same."""
         events = self._events_of(file)
-        if self.is_rewritten(file) or not events & _ATTRIB or self._events[_OVERFLOW] or not is_local(file):
+        if self.is_rewritten(file) or _ATTRIB not in events or self._events[_OVERFLOW] or not is_local(file):
             return False
-        # A write through a mapping shows only as the closing of a writable file. So does `touch`, which leaves a new mtime.
-        return not events & _CLOSE_WRITE or FileState.of(file).mtime_ns != self.states[file].mtime_ns
+        # A write through a mapping shows only as the closing of a writable file. `touch` sets new times just before that.
+        has_new_mtime = FileState.of(file).mtime_ns != self.states[file].mtime_ns
+        before_closings = (before for before, kind in itertools.pairwise([0, *events]) if kind == _CLOSE_WRITE)
+        return all(before == _ATTRIB and has_new_mtime for before in before_closings)
 
-    def _events_of(self, file: Path) -> int:
-        return self._events[self._numbers[file]] if file in self._numbers else 0
+    def _events_of(self, file: Path) -> list[int]:
+        return self._events[self._numbers[file]] if file in self._numbers else []
 
 
 def is_newer_than_process(file: Path) -> bool:

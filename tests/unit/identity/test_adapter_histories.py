@@ -134,6 +134,7 @@ def folders(tmp_path_factory):
 @settings(max_examples=400)
 @given(st.integers(1, 2), st.sampled_from(BEGINNINGS), st.lists(EVENTS, min_size=1, max_size=6), st.tuples(*LORAS))
 @example(2, [ADDED, ("rewrite", 0, 2)], [("add", 0, 2, True)], (0, 1, False))  # one path under two numbers
+@example(1, [("serve", 0, 1, False)], [("rewrite", 0, 2), ("add", 0, 1, True), ("rewrite", 0, 0)], (0, 1, False))
 def test_blocks_get_only_the_salt_of_the_weights_that_computed_them(originals, folders, capacity, start, events, last):
     engine = Engine(capacity, originals, folders)
     for name, *arguments in (*start, *events, ("serve", *last), ("step", 7)):

@@ -99,6 +99,14 @@ def test_an_adapter_that_is_overwritten_during_its_first_reading_is_not_shared(t
     assert names(adapters, lora(folder)) is None
 
 
+def test_an_adapter_whose_file_was_replaced_is_shared_no_more_although_it_has_the_old_bytes(tmp_path):
+    """vLLM may have read a third file in between."""
+    adapters, folder = Adapters(), make_adapter(tmp_path / "a")
+    assert names(adapters, lora(folder)) is not None
+    (make_adapter(tmp_path / "b") / "adapter_model.safetensors").replace(folder / "adapter_model.safetensors")
+    assert names(adapters, lora(folder)) is None
+
+
 class TwoHosts:
     """Stands for vLLM's engine core and its executor. Each rank has its own working directory, as if on its own host."""
 
