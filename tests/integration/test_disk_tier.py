@@ -4,15 +4,19 @@ import contextlib
 import logging
 import os
 import random
+import subprocess
 import threading
 import time
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from harness.faults import Fault
+from kvledger.cli.app import app
 from kvledger.local_store.attachment import running_local_store
 from kvledger.mooncake.codes import Code
+from kvledger.observe.state import Problem, State
 from kvledger.scheduler.lookup.load_cost import SLOW_IN_A_ROW
 from kvledger.tiers.disk.tier import DiskTier
 from tests.support.fleets import faults_of, keys_in, random_prompt
@@ -261,12 +265,30 @@ class TestBadDisk:
         engine = with_folder(breaker_open_s=0.05)
         assert [serve(engine, prompt) for prompt in (PROMPT, random_prompt(1))] == [0, 0]
         assert keys_in(folder) == before
-        assert f"sudo chown -R 0 {folder.root}" in caplog.text
+        assert f"sudo chown 0 {folder.root}" in caplog.text
 
         os.chown(folder.root, 0, 0)
         wait_until(lambda: caplog.text.count("answers, and is in use") >= 2)  # the scheduler and the rank
         serve(engine, random_prompt(2))
         assert keys_in(folder) > before
+
+    def test_a_folder_that_is_opened_to_all_gives_no_hit_until_it_is_adopted(self, with_folder, folder, caplog):
+        caplog.set_level(logging.INFO, "kvledger")
+        engine = with_folder(breaker_open_s=0.05)
+        first = with_folder()
+        serve(first, PROMPT)
+        first.forget_objects()
+        before = keys_in(folder)
+        subprocess.run(["chmod", "-R", "777", folder.root], check=True)
+        assert serve(engine, PROMPT) == 0
+        assert Problem(State.LIMITED, "disk_unavailable") in engine.connector.scheduler_side.cache_problems()
+        assert f"kvledger store adopt {folder.root}" in caplog.text
+        assert keys_in(folder) == before
+
+        engine.forget_objects()
+        assert CliRunner().invoke(app, ["store", "adopt", str(folder.root)]).exit_code == 0
+        wait_until(lambda: "answers, and is in use" in caplog.text)
+        assert serve(with_folder(), PROMPT) == HIT
 
     def test_a_folder_that_cannot_be_made_costs_only_its_hits(self, engines, tmp_path, caplog):
         (tmp_path / "file").touch()

@@ -327,3 +327,18 @@ def test_forget_finds_a_tenants_files_and_the_secret_of_a_local_store_that_has_s
     done = CliRunner().invoke(app, ["forget", "--cache-salt=a", f"--ssd-tier-dir={tmp_path / 'disk'}"], env=variables)
     assert done.exit_code == 0, done.output
     assert [key for key in keys if key.encode() in metas()] == []
+
+
+def test_a_running_store_leaves_a_folder_that_is_opened_to_all(host):
+    before = os.umask(0)  # Mooncake's own files must not look open, whatever the umask is
+    try:
+        host.fill_and_kill()
+        host.start()
+    finally:
+        os.umask(before)
+    objects = host.objects()
+    wait_until(lambda: objects.right(SOME) == SOME, pause_s=0.2)
+    subprocess.run(["chmod", "-R", "777", host.disk], check=True)
+    wait_until(lambda: "kvledger store adopt" in host.info().disk_problem, pause_s=0.2)
+    wait_until(lambda: objects.right(SOME) == [], pause_s=0.2)
+    assert len(files_in(host.disk)) == len(SOME)

@@ -1,17 +1,23 @@
-"""Says whether engines can use a `disk_dir`, and how full it is. It leaves nothing behind, and does not wait for long."""
+"""Says whether engines can use a `disk_dir`, and how full it is. It does not wait for long.
+
+It leaves nothing behind, except the mark of a tier in which strangers could write (`runtime/distrust.py`).
+"""
 
 import contextlib
 import fcntl
 import mmap
 import os
 import tempfile
+from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
 from pathlib import Path
 
-from kvledger.runtime import trust
+from kvledger.mooncake.ssd_folder import bucket_files, folders_in
+from kvledger.runtime import distrust, trust
 from kvledger.runtime.background import LateError, call_within
 from kvledger.runtime.clock import real_time
-from kvledger.tiers.disk import closing
 from kvledger.tiers.disk.distance import round_trip_s
 from kvledger.tiers.disk.layout import SUBFOLDERS, TOP
 from kvledger.tiers.disk.space import FULL, Space
@@ -19,6 +25,8 @@ from kvledger.tiers.disk.tier import DiskTier, fill_file, read_file
 from kvledger.tiers.disk.usage import OWN_BYTES, PAGE
 
 TIMEOUT_S = 10.0
+SEARCH_S = 2.0
+"""How long the check looks for files that strangers can write. Engines check each file that they read."""
 MEASURED_BYTES = 8 << 20
 
 
@@ -30,8 +38,6 @@ class State:
     problem: str = ""
     """What is wrong with the disk tier, and the remedy. Empty if nothing is wrong."""
     is_read_only: bool = False
-    is_open: bool = False
-    """Whether strangers can write in it, until the next engine closes it."""
 
 
 def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
@@ -41,6 +47,16 @@ def examine(root: Path, size: int = 0, timeout_s: float = TIMEOUT_S) -> State:
     except LateError:
         problem = f"it does not answer within {timeout_s:g} s; repair the disk, or name another disk_dir"
         return State(str(root), size, problem=problem)
+
+
+def distrust_of_ssd_tier(root: Path) -> str:
+    """Why a folder of Mooncake's SSD tier is not trusted, and the remedy. The store itself reports the disk's other faults."""
+    try:
+        for folder in call_within("disk check", partial(folders_in, root), TIMEOUT_S):
+            call_within("disk check", partial(_require_trust, root, folder.name, bucket_files), TIMEOUT_S)
+    except OSError as error:
+        return str(error) if isinstance(error, trust.UntrustedError) else ""
+    return ""
 
 
 def speed(root: Path) -> str:
@@ -58,9 +74,9 @@ def _nearest(root: Path) -> Path:
 
 def _look(root: Path, size: int) -> State:
     nearest = _nearest(root)
-    used, problem, is_open = 0, "", False
+    used, problem = 0, ""
     try:
-        is_open = _is_open(root)
+        _require_trust(root, TOP, distrust.all_entries)
         space = Space.of(nearest)
         if nearest == root / TOP:
             used, size = DiskTier(root, is_checked=False).usage()
@@ -80,18 +96,18 @@ def _look(root: Path, size: int) -> State:
             "free some space, raise the quota" if error.errno in FULL else "make it a writable directory with flock"
         )
         problem = f"nothing can be written at {nearest} ({error.strerror}); {remedy}, or name another disk_dir"
-    return State(str(root), size, used, problem, is_open=is_open)
+    return State(str(root), size, used, problem)
 
 
-def _is_open(root: Path) -> bool:
-    """Raises UntrustedError if an engine of this user would not use the directory."""
+def _require_trust(root: Path, name: str, entries: distrust.Search) -> None:
+    """Raises UntrustedError if this user's processes would not use the folder `name` of the directory."""
+
+    def search(folder: str) -> Iterator[distrust.Seen]:
+        deadline = real_time() + SEARCH_S
+        return takewhile(lambda _: real_time() < deadline, entries(folder))
+
     with contextlib.suppress(FileNotFoundError), trust.Walk() as walk:
-        walk.enter(root.absolute())
-        walk.enter_own(TOP)
-        if closing.is_open(walk):
-            closing.require_closable(walk)
-            return True
-    return False
+        distrust.check(walk, root, name, search)
 
 
 def _try_file(directory: Path, size: int) -> str:

@@ -33,6 +33,7 @@ from kvledger.errors import KvledgerError, StoreError, without_password
 from kvledger.identity import hash_seed
 from kvledger.keys import CHECKED, ENCRYPTED, KeySpace
 from kvledger.local_store.attachment import ensure_local_store
+from kvledger.local_store.disk import disk_root
 from kvledger.local_store.store_secret import with_store_secrets
 from kvledger.mooncake import tenant_check
 from kvledger.mooncake.host.addresses import own_address
@@ -134,6 +135,7 @@ def examine(text: str, environ: Mapping[str, str], model: str | None = None) -> 
         lambda: round_trip(settings_in(config, environ), with_secrets=True),
         lambda: old_store(settings_in(config, environ)),
         lambda: disk(settings_in(config, environ)),
+        lambda: ssd_tier(settings_in(config, environ), environ),
         lambda: eviction(settings_in(config, environ)),
     ]
     return _until_wrong(steps)
@@ -152,6 +154,7 @@ def examine_storage_node(text: str, environ: Mapping[str, str]) -> Findings:
             lambda: _address(settings, gives_memory=True),
             lambda: mooncake(settings),
             lambda: round_trip(settings, settings.segment_bytes),
+            lambda: ssd_tier(settings, environ),
             lambda: eviction(settings),
         ]
     )
@@ -584,6 +587,13 @@ def old_store(settings: Settings) -> Findings:
 
 
 @_check
+def ssd_tier(settings: Settings, environ: Mapping[str, str]) -> Findings:
+    """The folders of Mooncake's SSD tier that a store would leave out."""
+    if (root := disk_root(settings, environ)) is not None and (problem := disk_check.distrust_of_ssd_tier(root)):
+        yield _wrong(f"Mooncake's SSD tier in {root}: {problem}")
+
+
+@_check
 def disk(settings: Settings) -> Findings:
     """The place of `disk_dir`. `kvledger serve` leaves this out: a bad disk costs an engine only hits."""
     inherits = settings.uses_local_store and settings.inherit_disk_dir
@@ -599,7 +609,5 @@ def disk(settings: Settings) -> Findings:
         yield Finding(True, f"the disk tier in {root} is read-only: engines load from it, but do not save to it")
         return
     yield Finding(True, f"the disk tier in {root} is writable: {disk_check.speed(root)}")
-    if state.is_open:
-        yield Finding(True, "but other users can write in it; the next engine closes it, and deletes their files")
     for warning in place.warnings(root):
         yield Finding(True, f"but {warning}")

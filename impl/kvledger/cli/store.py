@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from kvledger.cli import disk_check, stored_files
+from kvledger.cli import disk_check, file_adoption, stored_files
 from kvledger.cli.common import DEFAULT, AsJson, Commands, TransferConfig, console, settings_of, told
 from kvledger.cli.probe import write_status
 from kvledger.errors import ConfigError, StoreError
@@ -54,7 +54,7 @@ def run(
         typer.Option(metavar="FILE", dir_okay=False, help="Update this file every second, for `kvledger probe owner`."),
     ] = None,
 ) -> None:
-    """Run a store, or show, stop or resize the local store.
+    """Run a store, show, stop or resize the local store, or adopt a tier's files.
 
     Without a subcommand, this runs until you press Ctrl-C. What it does depends on whether a master's address is set.
 
@@ -259,6 +259,9 @@ def _describe(tier: disk_check.State) -> str:
     state = f": {tier.problem}" if tier.problem else f", {readable(tier.used_bytes)} used"
     kind = " (read-only)" if tier.is_read_only else ""
     return f"{size}in {tier.path}{kind}{state}"
+
+
+store.command()(file_adoption.adopt)
 
 
 @store.command()

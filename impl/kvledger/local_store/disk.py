@@ -13,12 +13,22 @@ import tempfile
 import time
 from collections.abc import Mapping, MutableMapping
 from concurrent.futures import Future
+from itertools import islice
 from pathlib import Path
 
 from kvledger.local_store.daemon_socket import why_not_private
 from kvledger.mooncake import ssd_files
 from kvledger.mooncake.host.memory import readable
-from kvledger.mooncake.ssd_folder import VARIABLE, SsdFolder, claim_in, folders_in, named_root
+from kvledger.mooncake.ssd_folder import (
+    VARIABLE,
+    SsdFolder,
+    bucket_files,
+    claim_in,
+    folders_in,
+    named_root,
+    require_trust,
+)
+from kvledger.runtime import trust
 from kvledger.runtime.background import call_in_thread
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.runtime.times import FLUSH_S
@@ -30,6 +40,8 @@ logger = logging.getLogger(__name__)
 LEFT_FREE = 256 << 20
 """Mooncake removes its own files to leave so much of the file system free."""
 CHECK_S = 5.0
+CHECKED_FILES = 64
+"""Mooncake reads the files by itself, so each check looks whether strangers can write the folder, or its first few files."""
 SLOW_S = 10.0
 QUIET_S = 1.5
 _BUFFER = "MOONCAKE_OFFLOAD_LOCAL_BUFFER_SIZE_BYTES"
@@ -152,6 +164,9 @@ class Disk:
             error, self._check = self._check.exception(), None
             if isinstance(error, FileNotFoundError):
                 self.give_up("its directory is gone")
+            elif isinstance(error, trust.UntrustedError):
+                self.is_gone = True
+                self._say(f"the store continues with only its memory until its next start, because {error}")
             elif error is not None:
                 self._say(f"it takes no new objects ({getattr(error, 'strerror', error)}); free or repair it")
             elif now < self._checked_at + SLOW_S:
@@ -161,6 +176,7 @@ class Disk:
 
     def _try_writing(self) -> None:
         for folder in self.folders:
+            require_trust(folder.path, lambda path: islice(bucket_files(path), CHECKED_FILES))
             with tempfile.TemporaryFile(dir=folder.path, buffering=0) as file:
                 file.write(b"\n")
                 os.fdatasync(file.fileno())

@@ -13,17 +13,15 @@ import itertools
 import logging
 import os
 import re
-import shlex
-import stat
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from kvledger.errors import StoreError
 from kvledger.mooncake.master_http import read_page
 from kvledger.mooncake.ssd_files import FILE_NAME
-from kvledger.runtime import trust
+from kvledger.runtime import distrust, trust
 from kvledger.runtime.clock import real_time
 from kvledger.runtime.times import FORGOTTEN_S
 
@@ -133,19 +131,28 @@ def claim_in(root: Path) -> SsdFolder:
 
 def is_trusted(path: Path) -> bool:
     """Whether no stranger can have put files into this folder. Raises OSError, also if its parent is not trusted."""
+    trust.check(path.parent)
+    if _is_foreign(path, path.with_suffix(".lock")):  # not kvledger's to mark
+        return False
+    try:
+        require_trust(path, bucket_files)
+    except FileNotFoundError:
+        return True
+    except trust.UntrustedError as error:
+        logger.warning("kvledger: a folder of Mooncake's SSD tier is left out: %s", error)
+        return False
+    return True
+
+
+def bucket_files(folder: str) -> Iterator[distrust.Seen]:
+    """The files that have KV. Mooncake's other entries get their modes from the umask, so they may look open."""
+    return (seen for seen in distrust.entries(folder) if FILE_NAME.fullmatch(seen[0]))
+
+
+def require_trust(path: Path, search: distrust.Search) -> None:
+    """Raises as `distrust.check`."""
     with trust.Walk() as walk:
-        walk.enter(path.parent.absolute())
-        try:
-            walk.enter_own(path.name)
-        except (FileNotFoundError, NotADirectoryError):
-            return True
-        except trust.UntrustedError as error:
-            logger.warning("kvledger: a folder of Mooncake's SSD tier is left out: %s", error)
-            return False
-        if is_open := walk.facts.st_mode & stat.S_IWOTH:
-            remedy = f"If you trust what is in it, run: chmod o= {shlex.quote(str(path))}"
-            logger.warning("kvledger: %s is left out, because everybody can write it. %s", path, remedy)
-        return not is_open
+        distrust.check(walk, path.parent, path.name, search)
 
 
 def tier_mark(path: Path) -> Path:
@@ -193,4 +200,4 @@ def _is_foreign(path: Path, lock_path: Path) -> bool:
         return False
     if path.is_symlink() or not path.is_dir() or not os.access(path, os.R_OK):
         return True
-    return not lock_path.exists() and not all(map(FILE_NAME.fullmatch, os.listdir(path)))
+    return not lock_path.exists() and not all(map(FILE_NAME.fullmatch, {*os.listdir(path)} - {distrust.MARK}))

@@ -4,17 +4,37 @@ That everybody may write it is no consent to share.
 """
 
 import contextlib
+import errno
 import os
 import stat
 import struct
 from dataclasses import dataclass
+from typing import NamedTuple, Protocol
 
-_ACL = "system.posix_acl_access"
+ACL, DEFAULT_ACL = "system.posix_acl_access", "system.posix_acl_default"
 _ACL_HEAD_BYTES = 4
 _ACL_ENTRY = struct.Struct("<HHI")
 """Tag, permissions and id, as Linux gives them (acl(5))."""
 _ACL_OWNER, _ACL_USER, _ACL_OWN_GROUP, _ACL_GROUP, _ACL_MASK = 0x01, 0x02, 0x04, 0x08, 0x10
 _WRITE = 0o2
+
+
+class Owned(Protocol):
+    """The owner and the group of an entry, as `os.stat` gives them."""
+
+    @property
+    def st_uid(self) -> int: ...
+
+    @property
+    def st_gid(self) -> int: ...
+
+
+class AclWriters(NamedTuple):
+    """The users and groups that an ACL names and lets write, and whether the entry's own group may write."""
+
+    users: set[int]
+    groups: set[int]
+    by_own_group: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,38 +56,34 @@ class Access:
         # Mode 0777 lets the group write only because everybody may. Kubernetes' `fsGroup` adds the setgid bit.
         names_group = bool(facts.st_mode & stat.S_ISGID or not facts.st_mode & stat.S_IWOTH)
         with contextlib.suppress(OSError):  # with an ACL, the group's bits are only a mask
-            acl = _only_writers(os.getxattr(root, _ACL), with_own_group=names_group)
+            acl = _only_writers(os.getxattr(root, ACL), with_own_group=names_group)
             return cls(mode | stat.S_ISGID, facts.st_gid, owner, acl)
         if facts.st_mode & stat.S_IWGRP and names_group:
             return cls(mode | stat.S_ISGID | 0o070, facts.st_gid, owner)
         return cls(owner=owner)
 
-    def _sharers(self) -> tuple[set[int], set[int]]:
+    def sharers(self) -> tuple[set[int], set[int]]:
         """The users and the groups who may use the files beside their owner."""
-        writers = [(tag, who) for tag, given, who in _entries(self.acl) if given]
-        groups = {who for tag, who in writers if tag == _ACL_GROUP}
-        if self.folder_mode & stat.S_IWGRP or any(tag == _ACL_OWN_GROUP for tag, _ in writers):
+        users, groups, by_own_group = writers_in(self.acl)
+        if self.folder_mode & stat.S_IWGRP or by_own_group:
             groups.add(self.group)
-        return {who for tag, who in writers if tag == _ACL_USER}, groups
+        return users, groups
 
     def includes_this_process(self) -> bool:
-        users, groups = self._sharers()
+        users, groups = self.sharers()
         return os.geteuid() in users or not groups.isdisjoint([os.getegid(), *os.getgroups()])
 
-    def may_have_made(self, facts: os.stat_result) -> bool:
+    def may_have_made(self, facts: Owned) -> bool:
         """Whether an entry may be from somebody who shares the files. A container does not know the members of a group."""
-        users, groups = self._sharers()
+        users, groups = self.sharers()
         return facts.st_uid in users or facts.st_gid in groups or bool(groups - {self.group})
 
     def restrict(self, path: str, *, is_folder: bool) -> None:
         """Give an existing file or folder the permissions of a new one, unless it is another user's."""
-        mode = self.folder_mode if is_folder else self.folder_mode & 0o666
-        with contextlib.suppress(PermissionError):
-            os.chmod(path, mode)
-            if self.acl:
-                os.setxattr(path, _ACL, _with_permissions(self.acl, mode))
-            if self.group >= 0:
-                os.chown(path, -1, self.group)
+        for name in (ACL, DEFAULT_ACL):
+            with contextlib.suppress(OSError):  # it has none, or the file system has no ACLs
+                os.removexattr(path, name)
+        self._permit(path, self.folder_mode if is_folder else self.folder_mode & 0o666)
 
     def make_folder(self, path: str) -> None:
         """An existing folder stays as it is."""
@@ -77,10 +93,6 @@ class Access:
             return
         folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         try:
-            with contextlib.suppress(
-                PermissionError
-            ):  # this user is not in the group, or the file system has no owners
-                os.fchown(folder, -1, self.group)
             self._grant(folder, self.folder_mode)
         finally:
             os.close(folder)
@@ -103,15 +115,41 @@ class Access:
         except FileExistsError:
             return os.open(path, flags | os.O_NOFOLLOW)
 
-    def _grant(self, file: int, mode: int) -> None:
+    def _permit(self, file: int | str, mode: int) -> None:
+        acl = self.acl
+        if self.group >= 0 and os.stat(file).st_gid != self.group:
+            try:
+                os.chown(file, -1, self.group)
+            except OSError:  # this user is not in the group, and the entry's own group must not write in its place
+                mode, acl = mode & ~0o070, acl and _only_writers(acl, with_own_group=False)
         with contextlib.suppress(PermissionError):
-            if mode != 0o600:
-                os.fchmod(file, mode)
-            if self.acl:
-                os.setxattr(file, _ACL, _with_permissions(self.acl, mode))
+            os.chmod(file, mode)
+            if acl:
+                os.setxattr(file, ACL, _with_permissions(acl, mode))
+
+    def _grant(self, file: int, mode: int) -> None:
+        if mode != 0o600 or self.acl:
+            self._permit(file, mode)
         if self.owner >= 0:
             with contextlib.suppress(OSError):  # a container may not know that user
                 os.fchown(file, self.owner, -1)
+
+
+def acl_of(path: str, name: str = ACL) -> bytes:
+    """Empty if there is none."""
+    try:
+        return os.getxattr(path, name)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.EOPNOTSUPP):
+            raise
+        return b""
+
+
+def writers_in(acl: bytes) -> AclWriters:
+    """The mask is not applied: it equals the group's bits of the mode."""
+    writers = [(tag, who) for tag, given, who in _entries(acl) if given & _WRITE]
+    users, groups = ({who for tag, who in writers if tag == kind} for kind in (_ACL_USER, _ACL_GROUP))
+    return AclWriters(users, groups, any(tag == _ACL_OWN_GROUP for tag, _ in writers))
 
 
 def _entries(acl: bytes) -> list[tuple[int, int, int]]:

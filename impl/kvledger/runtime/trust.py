@@ -28,6 +28,14 @@ class UntrustedError(ConnectionError):
     """Names the path, the cause and the remedy. As after any ConnectionError, a tier is unavailable until it is repaired."""
 
 
+class ForeignFolderError(UntrustedError):
+    """A stranger owns a folder that kvledger would have made. The walk has entered it. `cause` lacks the remedy."""
+
+    def __init__(self, cause: str, remedy: str) -> None:
+        super().__init__(f"{cause}. {remedy}")
+        self.cause = cause
+
+
 def identity(facts: os.stat_result) -> Identity:
     """Changes if a directory is replaced, given away or opened to others. A new directory may get an old one's inode."""
     return facts.st_dev, facts.st_ino, facts.st_uid, facts.st_gid, facts.st_mode
@@ -38,24 +46,25 @@ def path_of(descriptor: int) -> str:
     return f"/proc/self/fd/{descriptor}"
 
 
-def check(root: Path, folder: str = "") -> None:
-    """Raises UntrustedError unless `root`, and this folder in it, are trusted as far as they exist. Changes nothing."""
+def check(root: Path) -> None:
+    """Raises UntrustedError unless `root` is trusted as far as it exists. Changes nothing."""
     with contextlib.suppress(FileNotFoundError), Walk() as walk:
         walk.enter(root.absolute())
-        walk.enter_own(folder)
 
 
 class Walk:
     """Follows a path one name at a time, and checks each step. It keeps the last directory open, so no step can be swapped.
 
-    Each method may raise OSError.
+    Each method may raise OSError. Root may walk for another `user`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, user: int | None = None) -> None:
         self.path = Path("/")
         self.is_exposed = False
         """Whether others may rename a directory on the way."""
-        self._owners = {0, os.geteuid()}
+        self._user = os.geteuid() if user is None else user
+        self.owners = {0, self._user}
+        """The users who are trusted so far."""
         self._here = os.open("/", os.O_PATH)
         self.facts = os.fstat(self._here)
 
@@ -82,12 +91,12 @@ class Walk:
         access = Access.of(self.here)
         if not self.facts.st_mode & stat.S_IWOTH:
             return access
-        has_fs_group = access.group > 0 and access.includes_this_process() and place.is_mount_point(self.path)
+        has_fs_group = access.group > 0 and self._includes_us(access) and place.is_mount_point(self.path)
         return access if has_fs_group else Access()
 
     def trusts(self, facts: os.stat_result, fellows: Access) -> bool:
         """Whether an entry may have this owner."""
-        return facts.st_uid in self._owners or fellows.may_have_made(facts)
+        return facts.st_uid in self.owners or fellows.may_have_made(facts)
 
     def enter_own(self, folder: str) -> None:
         """Go into a folder that kvledger has made here, for any of the users who share this directory."""
@@ -109,9 +118,9 @@ class Walk:
             except OSError as error:
                 raise OSError(error.errno, error.strerror, str(there)) from None
             if not stat.S_ISLNK(entry.st_mode):
-                self._admit(fellows, anybody_could_make_it=bool(mode & stat.S_IWOTH), is_last=not names)
+                self._admit(fellows, anybody_could_make_it=bool(mode & stat.S_IWOTH))
                 continue
-            if mode & 0o022 and entry.st_uid not in self._owners and entry.st_uid != self._own_id():
+            if mode & 0o022 and entry.st_uid not in self.owners and entry.st_uid != self._own_id():
                 raise UntrustedError(
                     f"the link {there} belongs to user {entry.st_uid}, who could read or forge the KV. "
                     f"Name the directory itself, or delete the link: sudo rm {shlex.quote(str(there))}"
@@ -142,25 +151,32 @@ class Walk:
         os.close(self._here)
         self._here, self.path, self.facts = descriptor, path, os.fstat(descriptor)
 
-    def _admit(self, fellows: Access | None, *, anybody_could_make_it: bool, is_last: bool) -> None:
+    def _admit(self, fellows: Access | None, *, anybody_could_make_it: bool) -> None:
         """Trust the owner of the directory that was just entered, or raise."""
         owner = self.facts.st_uid
+        is_guess = (
+            fellows is not None and self._user != os.geteuid()
+        )  # good enough on the way, but not for the KV's folder
         if not (
             self.trusts(self.facts, fellows or Access())
             or place.is_mount_point(self.path)
-            or (not anybody_could_make_it and (self.is_read_only or self._is_shared_with_us()))
+            or (not anybody_could_make_it and (self.is_read_only or (not is_guess and self._is_shared_with_us())))
             or owner == self._own_id()
         ):
             path = shlex.quote(str(self.path))
-            remedy = "Name another directory" if fellows is None else f"Delete it with `sudo rm -r {path}`"
-            raise UntrustedError(
-                f"{self.path} belongs to user {owner}, who could read or forge the KV. {remedy}, or if you trust what is in "
-                f"it, run: sudo chown {'-R ' * is_last}{os.geteuid()} {path}"
-            )
-        self._owners.add(owner)
+            cause = f"{self.path} belongs to user {owner}, who could read or forge the KV"
+            if fellows is not None:
+                raise ForeignFolderError(cause, f"Delete it with `sudo rm -r {path}`, or name another directory")
+            # Not recursive: the files in it must still pass their own check.
+            raise UntrustedError(f"{cause}. Name another directory, or take it over: sudo chown {self._user} {path}")
+        self.owners.add(owner)
 
     def _is_shared_with_us(self) -> bool:
-        return not self.facts.st_mode & stat.S_IWOTH and Access.of(self.here).includes_this_process()
+        return not self.facts.st_mode & stat.S_IWOTH and self._includes_us(Access.of(self.here))
+
+    def _includes_us(self, access: Access) -> bool:
+        """The groups of another user's processes are unknown, so any group may be one of them."""
+        return access.includes_this_process() if self._user == os.geteuid() else any(access.sharers())
 
     def _own_id(self) -> int | None:
         """The owner that this file system gives our files. NFS may squash it, and SMB has one for each mount."""

@@ -5,6 +5,7 @@
         new/          files that are being written
         prefixes/     the text of each `cache_prefix`, under its digest
         usage         the limit and the counters (`usage.py`)
+        not-adopted   only while the tier is distrusted (`runtime/distrust.py`)
         *.lock        see `DiskTier.clearing` and `last_sweep`
 
 A file's name is its key. Users' text must never become a path, so a digest stands in the place of `cache_prefix`.

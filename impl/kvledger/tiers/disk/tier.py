@@ -15,19 +15,20 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
+from itertools import chain
 from pathlib import Path
 
 from kvledger.errors import ConfigError
-from kvledger.runtime import place, trust
+from kvledger.runtime import distrust, place, trust
 from kvledger.runtime.access import Access
 from kvledger.runtime.clock import real_time
-from kvledger.tiers.disk import closing, layout
+from kvledger.tiers.disk import layout
 from kvledger.tiers.disk.candidates import SUPERSEDED_NS, Candidate
 from kvledger.tiers.disk.distance import Call, Distance, Helpers
 from kvledger.tiers.disk.layout import NEW, PREFIXES, SUBFOLDERS, TOP
 from kvledger.tiers.disk.limit import Limit
 from kvledger.tiers.disk.locks import locked
-from kvledger.tiers.disk.read_loop import read_files
+from kvledger.tiers.disk.read_loop import facts_of_each, read_files
 from kvledger.tiers.disk.space import FULL
 from kvledger.tiers.disk.usage import PAGE
 from kvledger.tiers.interface import Answer, Entry, Figures, Rows, Selects, Stored, Tier
@@ -48,8 +49,9 @@ class DiskTier(Tier):
     """The disk tier: a directory with one file for each object, which any number of engines and hosts can share.
 
     `size` is the setting `disk_size`, and replaces the tier's limit. `default_size` holds only if the tier has no limit
-    yet. A directory that is not trusted (`runtime/trust.py`) gives and takes no object. Only commands that list or remove files
-    turn `is_checked` off. This class is thread-safe. Each method may raise OSError, and may hang as long as the disk does.
+    yet. A directory that is not trusted (`runtime/trust.py`, `runtime/distrust.py`) gives and takes no object. Only commands
+    that list or remove files turn `is_checked` off. This class is thread-safe. Each method may raise OSError, and may hang as
+    long as the disk does.
     """
 
     name = "disk"
@@ -78,6 +80,9 @@ class DiskTier(Tier):
         self._checking = threading.Lock()
         self._trusted: trust.Identity | None = None
         self._is_exposed = False
+        self._writers: distrust.Writers | None = None
+        self._suspects: list[str] = []
+        """The open entries that a call has last met. A tier that takes no mark stays distrusted for as long as they are open."""
 
     @cached_property
     def _access(self) -> Access:
@@ -102,7 +107,7 @@ class DiskTier(Tier):
         return place.warnings(self.root)
 
     def _check(self) -> None:
-        """Raises only UntrustedError; any other fault shows at the next call. While nothing has changed, this is one `stat`."""
+        """Raises only UntrustedError; any other fault shows at the next call. While nothing has changed, this is two `stat`s."""
         try:
             self._require_trust(self._stat_top())
         except trust.UntrustedError:
@@ -110,24 +115,57 @@ class DiskTier(Tier):
         except OSError:
             return
 
+    def _check_for_removal(self) -> None:
+        """Distrusted files must still expire."""
+        with contextlib.suppress(distrust.DistrustedError):
+            self._check()
+
     def _stat_top(self) -> os.stat_result:
         try:
             return os.stat(self._top)
         except PermissionError:  # a stranger's directory or link may be the cause
-            trust.check(self.root, TOP)
+            self._judge()
             raise
 
     def _require_trust(self, facts: os.stat_result) -> None:
-        if not self._is_checked or trust.identity(facts) == self._trusted:
+        if trust.identity(facts) != self._trusted or distrust.is_marked(self._top):
+            self._judge()
+
+    def _judge(self, seen: Sequence[distrust.Seen] = ()) -> None:
+        """Check the path, the top folder, its entries, and what a call has `seen`. Raises UntrustedError."""
+        if not self._is_checked:
             return
+
+        def search(top: str) -> Iterable[distrust.Seen]:
+            suspects = ((name, distrust.facts_of(f"{top}/{name}")) for name in self._suspects)
+            return chain(seen, suspects, distrust.entries(top))
+
         with self._checking, trust.Walk() as walk:
-            walk.enter(self.root.absolute())
-            access, fellows = Access.of(walk.here), walk.fellows()
-            walk.enter_own(TOP)
-            if closing.is_open(walk):
-                closing.close(walk, access, fellows)
-            self._access, self._is_exposed = access, walk.is_exposed
-            self._trusted = trust.identity(os.stat(walk.here))
+            self._suspects = [name for name, _ in seen] or self._suspects
+            try:
+                self._writers = distrust.check(walk, self.root, TOP, search)
+            except OSError:
+                self._trusted = None
+                raise
+            self._access, self._is_exposed = self._writers.access, walk.is_exposed
+            self._trusted = trust.identity(walk.facts)
+
+    def _check_files(self, keys: Sequence[str], top: str) -> None:
+        """Raises UntrustedError if a stranger can write these files or their folders.
+
+        Call it after the read. The files may be opened to others at any time, and no stranger can close them again.
+        """
+        if (writers := self._writers) is None or not keys:
+            return
+        files = [self.path(key, top)[len(top) + 1 :] for key in keys]
+        names = [".", *{file.partition("/")[0] for file in files}, *files]
+        paths = [f"{top}/{name}" for name in names]
+        if len(keys) > 1 and not self.distance.is_far():
+            found = facts_of_each(paths)
+        else:
+            found = self.distance.each(distrust.facts_of, paths, self._for_questions)
+        if any(map(writers.objection, set(found))):  # `disk_dir` may be shared with them by now, so all is judged anew
+            self._judge([(name, facts) for name, facts in zip(names, found, strict=True) if writers.objection(facts)])
 
     @contextmanager
     def _trusted_top(self) -> Iterator[str]:
@@ -197,7 +235,10 @@ class DiskTier(Tier):
     def has_each(self, keys: Sequence[str]) -> list[bool]:
         self._check()
         self._open_if_repaired()  # the scheduler never calls `tidy`
-        return self.distance.each(self.has, keys, self._for_questions)
+        answers = self.distance.each(self.has, keys, self._for_questions)
+        if True in answers:  # a sample is enough here, because a read checks each file
+            self._check_files([keys[answers.index(True)]], self._top)
+        return answers
 
     def size(self, key: str) -> int | None:
         """None if there is no such file."""
@@ -258,7 +299,9 @@ class DiskTier(Tier):
     def read_each(self, keys: Sequence[str], rows: Rows) -> list[Answer]:
         try:
             with self._trusted_top() as top:
-                return self._read_each(keys, rows, top)
+                answers = self._read_each(keys, rows, top)
+                self._check_files([key for key, size in zip(keys, answers, strict=True) if isinstance(size, int)], top)
+                return answers
         except FileNotFoundError as error:
             return [error] * len(keys)
 
@@ -421,7 +464,7 @@ class DiskTier(Tier):
 
     def clear(self, selects: Selects) -> int:
         """Only within `clearing` is it certain that no copy brings an object back."""
-        self._check()
+        self._check_for_removal()
         removed = 0
         for subfolder, files in enumerate(self._files_with(selects)):
             sizes = self.distance.each(_delete, [file.path for _, file in files], kind=Call.DELETE)
@@ -454,7 +497,7 @@ class DiskTier(Tier):
             yield True
 
     def last_sweep(self) -> int:
-        self._check()
+        self._check_for_removal()
         try:
             return int.from_bytes(Path(self._top, "sweep.lock").read_bytes()[:_TIME_BYTES], "little")
         except FileNotFoundError:

@@ -4,10 +4,12 @@ import ctypes
 import mmap
 import os
 import random
+import struct
 from unittest import mock
 
 import pytest
 
+from kvledger.runtime.distrust import facts_of
 from kvledger.tiers.disk import read_loop
 from kvledger.tiers.disk.read_loop import read_files
 from kvledger.tiers.disk.tier import DiskTier
@@ -59,3 +61,21 @@ def test_without_llvmlite_python_reads_all_files(monkeypatch, error):
     monkeypatch.setattr(read_loop, "Compiled", mock.Mock(side_effect=error))
     monkeypatch.setattr(read_loop, "compiled_reads", read_loop.compiled_reads.__wrapped__)
     assert read_files(["a"], range(0, PITCH, PITCH)) == []
+
+
+def test_the_inspection_sees_what_python_sees_and_leaves_only_odd_entries_to_it(tmp_path, monkeypatch):
+    for name, mode in (("private", 0o600), ("group", 0o660), ("short", 0o600), ("long", 0o600)):
+        (tmp_path / name).touch()
+        (tmp_path / name).chmod(mode)
+    (tmp_path / "link").symlink_to("private")
+    for name, users in (("short", 1), ("long", 40)):
+        acl = [(0x01, 6, -1), *((0x02, 6, user) for user in range(users)), (0x04, 0, -1), (0x10, 6, -1), (0x20, 0, -1)]
+        packed = b"\2\0\0\0" + b"".join(struct.pack("<HHi", *entry) for entry in acl)
+        try:
+            os.setxattr(tmp_path / name, "system.posix_acl_access", packed)
+        except OSError as error:
+            pytest.skip(f"no ACLs here: {error}")
+    paths = [f"{tmp_path}/{name}" for name in (".", "private", "group", "short", "link", "long", "gone")]
+    monkeypatch.setattr(read_loop, "facts_of", by_python := mock.Mock(wraps=facts_of))
+    assert read_loop.facts_of_each(paths) == list(map(facts_of, paths))
+    assert [call.args[0] for call in by_python.call_args_list] == paths[-3:]

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import stat
 import struct
@@ -10,14 +11,19 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from typer.testing import CliRunner
 
-from kvledger.cli import disk_check
+from kvledger.cli import disk_check, doctor, stored_files
+from kvledger.cli.app import app
 from kvledger.cli.verify.store import config_for_check
 from kvledger.errors import ConfigError, StoreError
+from kvledger.expiry.sweep import InTier
+from kvledger.labels import Label
 from kvledger.mooncake import ssd_folder
 from kvledger.plugin import NAME
+from kvledger.runtime.access import Access
 from kvledger.runtime.trust import UntrustedError
-from kvledger.tiers.disk import closing
+from kvledger.settings.loading import load_settings
 from kvledger.tiers.disk import tier as module
 from kvledger.tiers.disk.layout import TOP
 from kvledger.tiers.disk.tier import DiskTier
@@ -46,13 +52,13 @@ def made(path, mode, owner=ROOT, group=None):
     return path
 
 
-def let_write(path, *users):
+def let_write(path, *users, kind="access"):
     """As `setfacl -m u:USER:rwx`."""
     mode = path.stat().st_mode
     named = [(0x02, 7, user) for user in users]
     entries = ((0x01, 7, -1), *named, (0x04, mode >> 3 & 7, -1), (0x10, 7, -1), (0x20, mode & 7, -1))
     try:
-        os.setxattr(path, "system.posix_acl_access", b"\2\0\0\0" + b"".join(struct.pack("<HHi", *e) for e in entries))
+        os.setxattr(path, f"system.posix_acl_{kind}", b"\2\0\0\0" + b"".join(struct.pack("<HHi", *e) for e in entries))
     except OSError as error:
         pytest.skip(f"no ACLs here: {error}")
 
@@ -98,9 +104,13 @@ def readable_by_stranger(root):
         return [path for path in files if os.access(path, os.R_OK) or os.access(path, os.W_OK)]
 
 
+def contents(root):
+    return {path for path in root.resolve().rglob("*") if path.name != "not-adopted"}
+
+
 def refusal(root, operator, *groups):
     """Checks that the directory gives and takes nothing, also after a failed `open`, and that `doctor` says the same."""
-    before = set(root.resolve().rglob("*"))
+    before = contents(root)
     with acting_as(operator, *groups):
         tier = DiskTier(root)
         calls = (lambda: tier.has_each(FORGED), lambda: loaded(tier, FORGED), lambda: save(tier, NEW), tier.open)
@@ -108,12 +118,19 @@ def refusal(root, operator, *groups):
             with pytest.raises(UntrustedError) as caught:
                 call()
         assert disk_check.examine(root).problem == str(caught.value)
-    assert set(root.resolve().rglob("*")) == before
+    assert contents(root) == before
     return str(caught.value)
 
 
 def follow(message):
     subprocess.run(message.rpartition(": sudo ")[2], shell=True, check=True)
+
+
+def adopt(message, *options, by=(ROOT,)):
+    """Runs the command that ends the message."""
+    words = shlex.split(message.split("`")[-2].removeprefix("kvledger "))
+    with acting_as(*by):
+        return CliRunner().invoke(app, [*words, *options], catch_exceptions=False)
 
 
 # -- refused -------------------------------------------------------------------
@@ -127,6 +144,7 @@ def test_a_strangers_directory_is_refused_until_the_remedy(base, operator, paren
     message = refusal(root, operator)
     assert message.startswith(f"{root} belongs to user {STRANGER}")
     follow(message)
+    assert adopt(refusal(root, operator), "--drop").exit_code == 0
     with acting_as(operator):
         used(root, NEW)
         assert hits(root, NEW)
@@ -160,7 +178,9 @@ def test_a_planted_top_folder_is_refused(base, operator, mode, top_mode):
     (root / TOP).chmod(top_mode)
     message = refusal(root, operator)
     assert f"{root / TOP} belongs to user {STRANGER}" in message
-    assert f"sudo rm -r {root / TOP}" in message
+    assert adopt(message).exit_code == 0
+    with acting_as(operator):
+        assert loaded(used(root, NEW), [*FORGED, *NEW]) == [b"no", b"no", b"kv", b"kv"]
 
 
 @each_operator
@@ -237,78 +257,168 @@ def test_a_deleted_directory_that_a_stranger_makes_again_is_refused(base):
         loaded(tier, OWN)
 
 
-# -- closed --------------------------------------------------------------------
+# -- distrusted until adopted --------------------------------------------------
 
 
-def opened_by_0_9(base, operator):
-    """The stranger has added files: in a new subfolder, in the operator's subfolder, and as a link."""
-    root = made(base / "drive", 0o777)
-    with acting_as(operator):
-        tier = used(root, KEYS[:4])
-    open_up(root / TOP)
-    for path in (Path(tier.path(OWN[0])).parent, Path(tier.path(FORGED[0])).parent, *map(tier.path, FORGED)):
-        os.chown(path, STRANGER, STRANGER)
-    (base / "elsewhere").touch(0o644)
-    with acting_as(STRANGER):
-        (root / TOP / "clear.lock").symlink_to(base / "elsewhere")
-    return root
+def tier_of(base, operator, mode=0o700, group=None):
+    """A running tier. The directory's name would break a command that does not quote it."""
+    root = made(base / "it's $(a) drive", mode, operator, group)
+    with acting_as(operator, TEAM):
+        return used(root, KEYS[:4])
 
 
-@each_operator
-def test_an_open_tier_keeps_the_operators_files_and_loses_the_strangers(base, operator, caplog):
-    root = opened_by_0_9(base, operator)
-    with acting_as(operator):
-        assert disk_check.examine(root).is_open
-        assert stat.S_IMODE((root / TOP).stat().st_mode) == 0o2777
-        assert loaded(used(root, NEW), KEYS) == [b"kv", b"kv", None, None, b"kv", b"kv"]
-        assert not disk_check.examine(root).is_open
-    assert "3 of their files are deleted" in caplog.text
-    assert {(path.lstat().st_uid, path.lstat().st_mode & 0o77) for path in root.rglob("*")} == {(operator, 0)}
-    assert stat.S_IMODE((base / "elsewhere").stat().st_mode) == 0o644
+def files_of(tier):
+    return [Path(tier.path(key)) for key in KEYS[:4]]
 
 
-def test_the_next_process_goes_on_where_a_killed_one_has_stopped_closing(base):
-    root = opened_by_0_9(base, ROOT)
-    killed = mock.patch.object(closing, "_close_entries", side_effect=KeyboardInterrupt)
-    with killed, pytest.raises(KeyboardInterrupt):
-        used(root)
-    assert readable_by_stranger(root) == []
-    assert loaded(DiskTier(root), KEYS[:4]) == [b"kv", b"kv", None, None]
+def subfolders_of(tier):
+    return [file.parent for file in files_of(tier)]
 
 
-def test_a_strangers_subfolder_that_cannot_be_deleted_is_set_aside_once(base, caplog):
-    root = opened_by_0_9(base, ALICE)
-    Path(DiskTier(root).path(FORGED[0])).parent.chmod(0o755)
-    with acting_as(ALICE):
-        assert [loaded(used(root), KEYS[:4]) for _ in range(2)] == [[b"kv", b"kv", None, None]] * 2
-    assert caplog.text.count("closed now") == 1
+def let_strangers_group_write(path):
+    os.chown(path, -1, STRANGER)
+    path.chmod(path.stat().st_mode | 0o070)
 
 
-def test_a_tier_whose_top_alone_was_closed_by_hand_loses_the_strangers_files(base):
-    root = opened_by_0_9(base, ROOT)
-    (root / TOP).chmod(0o700)
-    assert loaded(used(root), KEYS[:4]) == [b"kv", b"kv", None, None]
+def give_away(path):
+    os.chown(path, STRANGER, STRANGER)
+    path.chmod(0o755)
 
 
-def test_a_tier_that_is_opened_to_all_while_in_use_is_closed_again(base):
-    tier = used(made(base / "drive", 0o755), OWN)
-    subprocess.run(["chmod", "-R", "777", tier.root], check=True)
-    assert loaded(tier, OWN) == [b"kv", b"kv"]
+WAYS = {
+    "mode": lambda path: path.chmod(0o777),
+    "group": let_strangers_group_write,
+    "ACL": lambda path: let_write(path, STRANGER),
+    "owner": give_away,
+}
+PARTS = {"top": lambda tier: [tier.root / TOP], "subfolders": subfolders_of, "files": files_of}
+
+
+@pytest.mark.parametrize("is_running", [False, True], ids=["at the start", "in use"])
+@pytest.mark.parametrize("mode", [0o700, 0o2770], ids=["private", "shared"])
+@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("way", WAYS)
+def test_what_a_stranger_can_write_gives_no_hit_until_it_is_adopted(base, way, part, mode, is_running):
+    tier = tier_of(base, ALICE, mode, TEAM)
+    for path in PARTS[part](tier):
+        WAYS[way](path)
+    with acting_as(ALICE, TEAM), pytest.raises(UntrustedError):
+        loaded(tier if is_running else DiskTier(tier.root), OWN)
+    assert adopt(refusal(tier.root, ALICE, TEAM)).exit_code == 0
+    with acting_as(ALICE, TEAM):
+        assert loaded(tier, OWN) == [b"kv", b"kv"]
+        assert hits(tier.root, KEYS[:4])
     assert readable_by_stranger(tier.root) == []
 
 
-@pytest.mark.parametrize("is_read_only", [False, True])
-def test_an_open_tier_that_cannot_be_closed_is_refused(base, is_read_only):
-    root = opened_by_0_9(base, ROOT)
-    with read_only_view(root, base / "view") if is_read_only else contextlib.nullcontext(root) as seen:
-        assert refusal(seen, ALICE).startswith(f"other users can write in {seen / TOP}")
+@pytest.mark.parametrize("finder", ["lookup", "read", "doctor"])
+@pytest.mark.parametrize("part", PARTS)
+def test_the_distrust_reaches_all_processes_and_outlasts_a_chmod(base, part, finder):
+    tier = tier_of(base, ROOT)
+    other = used(tier.root)
+    PARTS[part](tier)[0].chmod(0o777)
+    if finder == "doctor":
+        (finding,) = doctor.disk(load_settings({"disk_dir": str(tier.root)}, {}))
+        assert (finding.well, "kvledger store adopt" in finding.line()) == (False, True)
+    else:
+        with pytest.raises(UntrustedError, match="is writable by everybody"):
+            tier.has_each(OWN) if finder == "lookup" else loaded(tier, OWN[:1])
+    subprocess.run(["chmod", "-R", "go=", tier.root], check=True)
+    with pytest.raises(UntrustedError):
+        other.has_each(KEYS[3:])
+    assert "is writable by everybody" in refusal(tier.root, ROOT)
 
 
-def test_a_file_system_that_ignores_modes_is_refused(base, monkeypatch):
-    root = opened_by_0_9(base, ROOT)
+@each_operator
+def test_a_stranger_cannot_remove_the_mark(base, operator):
+    root = tier_of(base, operator, 0o777).root
+    open_up(root / TOP)
+    refusal(root, operator)
+    with acting_as(STRANGER), pytest.raises(PermissionError):
+        (root / TOP / "not-adopted").unlink()
+
+
+def test_without_a_mark_the_tier_keeps_the_modes_that_show_its_fault(base):
+    root = tier_of(base, ROOT).root
+    (root / TOP).chmod(0o777)
+    with mock.patch.object(Access, "create", side_effect=OSError("no inode is left")):
+        refusal(root, ROOT)
+    refusal(root, ROOT)
+
+
+@each_operator
+@pytest.mark.parametrize("options", [(), ("--drop",)], ids=["keep", "drop"])
+def test_the_owner_adopts_or_drops_the_files_beside_a_running_engine(base, operator, options):
+    tier = tier_of(base, operator)
+    (tier.root / "notes.txt").touch()
+    open_up(tier.root)
+    assert adopt(refusal(tier.root, operator), *options, by=(operator,)).exit_code == 0
+    with acting_as(operator):
+        save(tier, NEW)
+        assert loaded(tier, [*OWN, *NEW]) == [None if options else b"kv"] * 2 + [b"kv"] * 2
+    assert readable_by_stranger(tier.root) == [tier.root / "notes.txt"]
+
+
+def test_a_trusted_tier_is_not_dropped(base):
+    root = tier_of(base, ROOT).root
+    result = CliRunner().invoke(app, ["store", "adopt", str(root), "--drop"])
+    assert (result.exit_code, "trusted already" in result.output, hits(root, OWN)) == (0, True, True)
+
+
+def test_adoption_changes_nothing_that_a_link_leads_to(base):
+    tier = tier_of(base, ALICE)
+    (elsewhere := base / "elsewhere").touch()
+    elsewhere.chmod(0o666)
+    (tier.root / TOP / "clear.lock").symlink_to(elsewhere)
+    (subfolders_of(tier)[0] / "hard").hardlink_to(elsewhere)
+    assert "deleted: 2" in adopt(refusal(tier.root, ALICE)).output
+    assert (elsewhere.stat().st_uid, stat.S_IMODE(elsewhere.stat().st_mode)) == (ROOT, 0o666)
+
+
+@pytest.mark.parametrize("options", [(), ("--drop",)], ids=["keep", "drop"])
+def test_an_adoption_that_fails_leaves_the_tier_distrusted(base, options):
+    tier = tier_of(base, ALICE)
+    give_away(subfolders_of(tier)[0])
+    result = adopt(refusal(tier.root, ALICE), *options, by=(ALICE,))
+    assert (result.exit_code, f"as root with --user {ALICE}" in result.output) == (1, True)
+    shutil.rmtree(subfolders_of(tier)[0])
+    refusal(tier.root, ALICE)
+
+
+def test_a_read_only_tier_stays_unavailable_while_a_file_is_open(base):
+    source = tier_of(base, ROOT)
+    files_of(source)[1].chmod(0o666)
+    with read_only_view(source.root, base / "view") as root:
+        tier = used(root)
+        for call in (lambda: loaded(tier, OWN), tier.open):
+            with pytest.raises(UntrustedError, match="mounted writable"):
+                call()
+        assert "mounted writable" in adopt(disk_check.examine(root).problem).output
+
+
+def test_a_file_system_that_ignores_modes_cannot_be_adopted(base, monkeypatch):
+    root = tier_of(base, ROOT).root
+    open_up(root)
     monkeypatch.setattr(os, "chmod", lambda *_: None)
-    with pytest.raises(UntrustedError, match="dir_mode"):
-        used(root)
+    result = adopt(refusal(root, ROOT))
+    assert (result.exit_code, "dir_mode" in result.output) == (1, True)
+    refusal(root, ROOT)
+
+
+@pytest.mark.parametrize("remover", ["sweep", "command"])
+def test_distrusted_files_can_still_be_removed(base, remover):
+    tier = tier_of(base, ROOT)
+    save(tier, [expired := f"kvl2@team@ns{Label(begin=1, deadline=2).field}@r0@g0@00"])
+    open_up(tier.root)
+    refusal(tier.root, ROOT)
+    if remover == "sweep":
+        InTier(tier).sweep(60, 2)
+    else:
+        files = stored_files.Files([tier.root], [], [], load_settings({}, {}))
+        with files.clearing():
+            files.remove(expired.__eq__, expired.__eq__)
+    assert tier.keys(bool) == set(KEYS[:4])
+    refusal(tier.root, ROOT)
 
 
 # -- in use --------------------------------------------------------------------
@@ -386,10 +496,45 @@ def test_verify_names_an_untrusted_directory_before_it_starts_an_engine(base):
         config_for_check({"kv_connector": NAME}, {"KVLEDGER_DISK_DIR": str(root)}, base, private=False)
 
 
-def test_pods_of_two_users_keep_the_files_of_0_9_in_such_a_volume(base):
+def apply_fs_group(path):
+    """As the kubelet does before a pod starts."""
+    for one in (*path.rglob("*"), path):
+        os.chown(one, -1, TEAM)
+        one.chmod(one.stat().st_mode | (0o2770 if one.is_dir() else 0o660))
+
+
+@pytest.mark.parametrize("mode", [0o755, 0o777, 0o1777], ids=oct)
+@pytest.mark.parametrize("name", ["", "kv"])
+def test_a_private_tier_stays_trusted_when_its_volume_gets_an_fs_group(base, mode, name):
+    with volume(base, mode, ALICE) as root:
+        with acting_as(ALICE, TEAM):
+            running = used(root / name, OWN)
+        apply_fs_group(root)
+        with acting_as(ALICE, TEAM):
+            assert loaded(running, OWN) == [b"kv", b"kv"]
+            used(root / name, NEW)
+            assert hits(root / name, [*OWN, *NEW])
+            assert disk_check.examine(root / name).problem == ""
+
+
+@pytest.mark.parametrize("way", ["default ACL", "ACL of outsiders", "owner outside the group"])
+def test_kvledger_does_not_distrust_its_own_files(base, way):
+    root = made(base / "kv", 0o2770, ALICE, TEAM)
+    if way != "owner outside the group":
+        let_write(root, ALICE, BOB, kind="default" if way == "default ACL" else "access")
+    with acting_as(ALICE, *[TEAM] * (way == "default ACL")):
+        os.setresgid(-1, ROOT, -1)  # a main group that is not the user's own
+        used(root, OWN)
+        assert hits(root, OWN)
+
+
+def test_pods_of_two_users_adopt_their_own_files_without_root(base):
     with volume(base, 0o2777, ROOT, TEAM) as root:
         share(root, TEAM)
         open_up(root / TOP)
+        results = [adopt(refusal(root, user, TEAM), by=(user, TEAM)) for user in (BOB, ALICE)]
+        assert [result.exit_code for result in results] == [1, 0]
+        assert "as each user who owns files there" in results[0].output
         for user in (BOB, ALICE):
             with acting_as(user, TEAM):
                 assert hits(root, [*OWN, *NEW])
@@ -448,6 +593,26 @@ def test_the_ssd_tier_passes_over_a_folder_that_a_stranger_can_fill(base, mode, 
     folder.release()
     assert (folder.path.name, stat.S_IMODE(folder.path.stat().st_mode)) == ("kvledger-1", 0o700)
     assert str(root / "kvledger-0") in caplog.text
+
+
+def claimed(root):
+    (folder := ssd_folder.claim_in(root)).release()
+    return folder.path
+
+
+@pytest.mark.parametrize("part", ["folder", "file"])
+@pytest.mark.parametrize("way", ["mode", "group", "ACL"])
+def test_the_ssd_tier_leaves_an_open_folder_out_until_it_is_adopted(base, way, part):
+    folder = claimed(root := made(base / "drive", 0o755))
+    (file := folder / "1.bucket").touch()
+    WAYS[way](file if part == "file" else folder)
+    assert claimed(root) != folder
+    subprocess.run(["chmod", "-R", "go=", root], check=True)
+    assert (claimed(root) != folder, folder in ssd_folder.folders_in(root)) == (True, True)
+    settings = load_settings({"master_server_address": "127.0.0.1:1", "ssd_tier_dir": str(root)}, {})
+    (finding,) = doctor.ssd_tier(settings, {})
+    assert adopt(finding.line()).exit_code == 0
+    assert (claimed(root), os.listdir(folder)) == (folder, [file.name])
 
 
 def test_the_ssd_tier_refuses_a_strangers_directory(base):
