@@ -247,6 +247,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
         if meta is not None and isinstance(meta, LedgerWorkerMetadata):
             side.compare_copies(meta.samples)
             side.found_nan(meta.nan_blocks)
+            side.found_suspects(meta.suspect_saves)
             side.save_limit.hear(meta.packed_shares)
             side.time_loads(meta.load_seconds)
             side.apply_reports(meta.reports(), meta.copied(), meta.abandoned)
@@ -385,6 +386,7 @@ class MooncakeLedgerConnector(KVConnectorBase_V1, SupportsHMA):
             nan_blocks=results.nan_blocks,
             problems=self.rank_side.new_problems(),
             packed_shares=results.packed_shares,
+            suspect_saves=results.suspect_saves,
         )
         self._message = news if self._message is None else self._message.aggregate(news)
 

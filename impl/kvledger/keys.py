@@ -69,11 +69,13 @@ WITH_SECRET = " with secret "
 
 
 class Note(enum.IntEnum):
-    """What a note says of a state (`scheduler/conversations/notes.py`). The number stands in the key in place of a group."""
+    """What a note says of a state (`scheduler/conversations/notes.py`) or a block. In a key, it stands in place of a group."""
 
     CONTINUED = 1000
     FORK = 1001
     PASSED = 1002
+    SUSPECT = 1007
+    """A request has computed NaN on the block (`scheduler/suspects.py`)."""
 
 
 TEST_GROUP = 1003

@@ -101,6 +101,8 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
     """Only of the ranks whose problems have changed. No rule of the protocol depends on this."""
     packed_shares: tuple[tuple[int, float], ...] = ()
     """A rank, and the stored size of its objects as a share of their plain size. Only if that has changed."""
+    suspect_saves: tuple[tuple[int, tuple[int, ...]], ...] = ()
+    """A save that a rank has dropped, and the positions of its suspect blocks."""
 
     @classmethod
     def of(
@@ -114,6 +116,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
         nan_blocks: Iterable[tuple[int, int]] = (),
         problems: Iterable[RankProblems] = (),
         packed_shares: Iterable[tuple[int, float]] = (),
+        suspect_saves: Iterable[tuple[int, tuple[int, ...]]] = (),
     ) -> "LedgerWorkerMetadata":
         """What one rank has to say after a step."""
         said = defaultdict[tuple[int, Result, tuple[int, ...]], list[int]](list)
@@ -134,6 +137,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             tuple(nan_blocks),
             tuple(problems),
             tuple(packed_shares),
+            tuple(suspect_saves),
         )
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
@@ -154,6 +158,7 @@ class LedgerWorkerMetadata(KVConnectorWorkerMetadata):
             self.nan_blocks + other.nan_blocks,
             self.problems + other.problems,
             self.packed_shares + other.packed_shares,
+            self.suspect_saves + other.suspect_saves,
         )
 
     def reports(self) -> list[Report]:

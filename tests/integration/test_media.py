@@ -193,3 +193,37 @@ def test_vllm_has_no_other_extra_keys():
     functions = [f for name, f in vars(kv_cache_utils).items() if re.fullmatch(r"_?gen.*extra.*keys", name)]
     read = {name for f in functions for name in re.findall(r"\brequest\.([a-z]\w+)", inspect.getsource(f))}
     assert read == {"mm_features", "lora_request", "cache_salt", "prompt_embeds"}
+
+
+def with_encoder_source(arrived: EngineCoreRequest) -> EngineCoreRequest:
+    source = {"peer_host": "127.0.0.1", "peer_port": 1}
+    arrived.sampling_params.extra_args = {"ec_transfer_params": {arrived.mm_features[0].identifier: source}}
+    return arrived
+
+
+def test_kv_of_handed_over_encoder_outputs_is_not_saved(front, engines):
+    """vLLM keeps the outputs, so a later request with the picture gets them without naming a source."""
+    engine = engines()
+    serve(engine, with_encoder_source(sent(front, prompt("olive"))))
+    assert engine.scheduler.reset_prefix_cache()
+    serve(engine, sent(front, prompt("olive")))
+    assert engine.stored_keys() == [], "wrong KV"
+    assert engine.connector.snapshot()["faults"] == {"handover not saved": 2}
+
+    serve(engine, sent(front, prompt("teal")))
+    assert serve(engines(), with_encoder_source(sent(front, prompt("teal")))) > 0
+
+
+def test_a_running_request_saves_no_more_when_another_names_a_source_for_its_picture(front, engines):
+    engine = engines(max_num_batched_tokens=2, max_num_seqs=2)
+    engine.scheduler.encoder_cache_manager.check_and_update_cache = lambda *_: True
+    running = Request.from_engine_core_request(sent(front, prompt("olive")), engine.hasher)
+    engine.submit(running)
+    engine.run(lambda: running.num_computed_tokens > 0)
+    serve(engine, with_encoder_source(sent(front, prompt("olive"))))
+    assert engine.stored_keys() == [], "wrong KV"
+
+
+def test_save_decode_cache_trusts_handed_over_encoder_outputs(front, engines):
+    serve(engines(save_decode_cache=True), with_encoder_source(sent(front, prompt("olive"))))
+    assert serve(engines(), sent(front, prompt("olive"))) > 0

@@ -4,9 +4,7 @@ The suite's forward never spreads a NaN, so only kvledger's own rules keep the l
 only in the cache, where a save finds it, or only in a step's output, as with a packed cache.
 """
 
-import itertools
 import threading
-from collections import Counter
 from unittest import mock
 
 import pytest
@@ -16,6 +14,7 @@ from kvledger.worker.transfer.save.staged import StagedSave
 from kvledger_conformance.engine.compat import STATE
 from kvledger_conformance.properties import WRONG_KV
 from tests.support.limits import HANG_S
+from tests.support.nan import cached, faults, show_nan, stored
 from tests.support.releases import until
 from tests.support.secret_files import FIRST, write_secrets
 
@@ -39,13 +38,6 @@ KINDS = {
 }
 
 
-def faults(engine):
-    counts = Counter(engine.connector.snapshot()["faults"])
-    for rank in engine.ranks:
-        counts.update(rank.connector.rank_side.snapshot().faults)
-    return counts
-
-
 def first_step(engine, name, prompt, max_tokens=8):
     """The ranks hold this step's saves until the next step."""
     request = engine.add(name, prompt, max_tokens)
@@ -62,27 +54,6 @@ def write_nan(engine, name, token, layer=1):
     for rank in engine.ranks:
         for place in [place for place in rank.cells if place[0] == layer][-1:]:
             rank.cells[place][block, slot] = NAN
-
-
-def show_nan(engine, name, after_steps=0):
-    """One output of the request's steps names it, as the search in a real model runner does."""
-    update, steps = engine.scheduler.update_from_output, itertools.count()
-
-    def add_and_update(schedule, output):
-        if name in schedule.num_scheduled_tokens:
-            output.num_nans_in_logits = dict.fromkeys(schedule.num_scheduled_tokens, 0)
-            output.num_nans_in_logits[name] = int(next(steps) == after_steps)
-        return update(schedule, output)
-
-    engine.scheduler.update_from_output = add_and_update
-
-
-def stored(engine, hashes):
-    return set(map(engine.hash_in, engine.stored_keys())).intersection(hashes)
-
-
-def cached(engine):
-    return len(engine.pool.cached_block_hash_to_block)
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)

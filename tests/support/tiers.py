@@ -19,7 +19,7 @@ from kvledger.errors import ConfigError, StoreError
 from kvledger.keys import KeySpace
 from kvledger.mooncake.join import join_for_engine, store_health
 from kvledger.mooncake.selftest import self_test
-from kvledger.protocol import Job, Kind, Prefetches, StepPlan, Use
+from kvledger.protocol import Discard, Job, Kind, Prefetches, StepPlan, Use
 from kvledger.settings.loading import load_settings
 from kvledger.settings.storage import Storage
 from kvledger.tiers.kinds import disk_tier
@@ -186,7 +186,7 @@ class TieredRank(BareRank):
         self.side.bind(StepPlan(namespace=KEYS.agreement, prefetches=Prefetches(tuple(new), tuple(new.items()))))
 
     def discard(self, *names):
-        self.side.bind(StepPlan(namespace=KEYS.agreement, discard=(self._job(Kind.STORE, names),)))
+        self.side.bind(StepPlan(namespace=KEYS.agreement, discard=(Discard(_hashes(names)),)))
 
 
 def _hashes(names) -> tuple[bytes, ...]:

@@ -40,7 +40,8 @@ def _is_plain(key: str) -> bool:
         group = parse_key(key).group
     except ValueError:
         return False
-    return FORMATS[key.partition("@")[0]] not in (ENCRYPTED, HIDDEN) and (group <= max(Note) or group == SEED_GROUP)
+    is_kept = group < min(Note) or group in (*Note, SEED_GROUP)
+    return is_kept and FORMATS[key.partition("@")[0]] not in (ENCRYPTED, HIDDEN)
 
 
 class Conversion:

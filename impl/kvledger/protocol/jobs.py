@@ -99,6 +99,8 @@ class Job(Struct, frozen=True, gc=False):
     """Stores: the positions of attention blocks that are only partly filled. Their unused slots can hold any bits."""
     is_write_back: bool = False
     """Stores: the pins keep free blocks from vLLM, so a rank gives up soon if its staging memory is full."""
+    from_cache: tuple[int, ...] = ()
+    """Stores: the positions of blocks that earlier requests have left. A rank drops the job if one of them is suspect."""
 
     def __post_init__(self) -> None:
         if not self.block_ids or len(self.block_ids) != len(self.hashes):
@@ -155,6 +157,16 @@ class Use(Struct, frozen=True, gc=False):
     tiers: tuple[str, ...] = ()
 
 
+class Discard(Struct, frozen=True, gc=False):
+    """Blocks whose objects may be wrong, and that the ranks remove from every tier. The first fields are as in `Job`."""
+
+    hashes: tuple[bytes, ...]
+    epoch: str = ""
+    forms: tuple[tuple[int, int], ...] = ()
+    is_suspect: bool = False
+    """Whether other engines must not save their cached copies of these blocks (model `Suspects`)."""
+
+
 class Prefetches(Struct, frozen=True, gc=False):
     """A hint for the ranks: the hits that wait in vLLM's queue, and that shall be copied into the store's memory meanwhile."""
 
@@ -171,8 +183,8 @@ class StepPlan(Struct, frozen=True, gc=False):
     """The ranks hold each store among them until a later plan confirms or cancels it."""
     cancelled: tuple[int, ...] = ()
     """For `RankDrop`: the ids of loads that nobody waits for any more, and of held stores that are refused."""
-    discard: tuple[Job, ...] = ()
-    """Finished store jobs whose blocks changed while they were pinned, or were computed on NaN. The ranks remove their objects."""
+    discard: tuple[Discard, ...] = ()
+    """Blocks that have changed while they were pinned, that were computed on NaN, or on which a request has computed NaN."""
     forward: bool = True
     """Whether anything is computed in the step; False in an `EmptyStep`, in which a rank may wait a moment for a report."""
     samples: tuple[tuple[int, int], ...] = ()

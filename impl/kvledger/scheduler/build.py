@@ -88,7 +88,7 @@ def make_scheduler_side(
     decoded_only = config.kv_role == "kv_consumer" and settings.save_decode_cache
     may_save = settings.saves_as(config.kv_role)
     saves_prompts = may_save and not decoded_only
-    if may_save and plan.groups and engine.has_core and not all(engine.ask_ranks(watch_outputs, (), WATCH_LIMIT_S)):
+    if plan.groups and engine.has_core and not all(engine.ask_ranks(watch_outputs, (), WATCH_LIMIT_S)):
         logger.warning(UNKNOWN_RUNNER)
     lookups = None
     if storage.loads or saves_prompts:  # an engine that only saves needs rechecks

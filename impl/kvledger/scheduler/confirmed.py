@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
 _MEANINGS = {
     Cause.ON_NAN: "a request has NaN in its KV, or has hit blocks of such a request",
+    Cause.SUSPECT: "a request has computed NaN on these blocks, in this engine or in another",
     Cause.TAKEN_BACK: "vLLM has cached blocks for a step, and has then preempted their request before that step",
     Cause.STEP_FAILED: "the output of a step has never arrived",
     Cause.UNCONFIRMED: "a request has computed on KV that nothing has confirmed, or on a token that vLLM has dropped",
@@ -33,6 +34,10 @@ _UNTRUSTED_HANDOVER = (
     "a request is not saved, because another engine hands its KV over, and kvledger cannot check that KV. "
     "A decode engine that should save its answers needs save_decode_cache"
 )
+_HANDED_OVER_MEDIA = (
+    "a request is not saved, because ec_transfer_params has named a source for the encoder outputs of its media, and kvledger "
+    "cannot check them. If only your own proxy sets that field, save_decode_cache trusts them"
+)
 _WITHOUT_WINDOW = (
     "another connector loads a whole prompt, and vLLM has no block for the first position that its last token attends to. "
     "The answer may be wrong, as it would be without kvledger, so its KV is not saved (conformance/upstream/README.md, T37)"
@@ -45,6 +50,8 @@ class _RequestWriter(Writer):
 
     preemptions: int
     """The request's count at the admission. With a higher count, the request has lost this admission's blocks."""
+    hit_tokens: int = 0
+    """The tokens that it had before its first step: from the local prefix cache, and from any connector."""
     trusts_load: bool = True
     trusts_handover: bool = True
     is_reported: bool = False
@@ -66,7 +73,7 @@ class ConfirmedBlocks:
         self._faults = faults
         self.marks = Marks(blocks.with_hash, self._refused)
         self._writers: WeakKeyDictionary[Request, _RequestWriter] = WeakKeyDictionary()
-        self._loading: dict[Request, Writer] = {}
+        self._loading: dict[Request, _RequestWriter] = {}
         """Admissions that have blocks but no step."""
         self._in_flight: deque[dict[str, int]] = deque()
         """Each schedule's `num_scheduled_tokens`. That very object survives if a plugin's scheduler copies the schedule."""
@@ -101,7 +108,7 @@ class ConfirmedBlocks:
             self._faults.record(cause.value, _MEANINGS[cause], level=logging.INFO)
             return
         self._blocks.evict(block_ids)
-        if cause is Cause.ON_NAN:
+        if cause in (Cause.ON_NAN, Cause.SUSPECT):
             # Some kernels multiply a block's unused slots by 0. The block's next owner would get NaN, and pass it on in turn.
             reuse_last(self._blocks.pool, block_ids)
         meaning = f"{_MEANINGS[cause]}; these blocks are not saved, and are evicted from the local prefix cache"
@@ -136,6 +143,11 @@ class ConfirmedBlocks:
 
     def reads_old_media(self, request: "Request") -> None:
         self.marks.lower(self._writers[request], UNKNOWN_WEIGHTS)
+
+    def reads_handed_over_media(self, request: "Request") -> None:
+        if (writer := self._writers[request]).grade > HANDED_OVER:
+            self.marks.lower(writer, HANDED_OVER)
+            self._faults.record("handover not saved", _HANDED_OVER_MEDIA, level=logging.INFO)
 
     def distrust_load(self, request: "Request") -> None:
         """Save nothing of this new admission if another connector loads its KV, because that KV may be of other weights."""
@@ -181,6 +193,19 @@ class ConfirmedBlocks:
         """The request's newest admission."""
         return self._writers[request]
 
+    def hit_tokens(self, request: "Request") -> int:
+        return self._writers[request].hit_tokens
+
+    def of_others(self, job: Job, request: "Request") -> Sequence[int]:
+        """The positions of the job's blocks that the request has found in the local prefix cache."""
+        writer = self._writers[request]
+        return self.marks.of_others(job.block_ids, writer) if writer.base or writer.sources else ()
+
+    def distrust(self, block_ids: set[int]) -> None:
+        """Neither save nor hit these blocks again (`Marks.distrust`). That may evict pinned blocks."""
+        self._blocks.stop_watching_all()
+        self.marks.distrust(block_ids)
+
     def emitted(self, job: Job, request: "Request") -> None:
         """The job saves blocks of the request's newest admission."""
         self.marks.emitted(job, self._writers[request])
@@ -224,7 +249,11 @@ class ConfirmedBlocks:
             writer = self._loading.pop(request)
             # With a prefix cache, `hashed` has told of the loaded blocks.
             self.marks.check_loaded(writer, () if self._blocks.has_prefix_cache else self._blocks.computed(request))
-            self.marks.start(writer)
+            self._start(request, writer)
+
+    def _start(self, request: "Request", writer: _RequestWriter) -> None:
+        writer.hit_tokens = request.num_computed_tokens
+        self.marks.start(writer)
 
     def _start_admitted(self, output: "SchedulerOutput") -> None:
         copies = output.kv_cache_block_copies or ()
@@ -234,7 +263,7 @@ class ConfirmedBlocks:
             if sources := {copy.src_block_id for copy in copies if copy.dst_block_id in block_ids}:
                 writer.base |= self.marks.as_hit(sources)
             if request.request_id in output.num_scheduled_tokens:
-                self.marks.start(writer)
+                self._start(request, writer)
             else:
                 self._loading[request] = writer
                 self._grade_load(request, writer)

@@ -28,6 +28,7 @@ class RequestState:
 
     __slots__ = (
         "admitted",
+        "had_nan",
         "hit",
         "is_delivered",
         "is_handover",
@@ -44,6 +45,8 @@ class RequestState:
         self.hit = HitState(request)
         self.turn = TurnState(request)
         self.last_load: Job | None = None
+        self.had_nan = False
+        """Whether it has computed NaN. Its end then counts as no use, which could copy a suspect object between the tiers."""
         self.is_handover = names_a_source(request)
         self.is_delivered = False
         """Whether another connector has begun to deliver the KV of its prompt."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from kvledger.cache.groups import Piece
 from kvledger.identity.names import final_tokens, named_tokens
 from kvledger.labels import without_label
-from kvledger.protocol import NO_BLOCK, Job, Released, Settled
+from kvledger.protocol import NO_BLOCK, Discard, Job, Released, Settled
 from kvledger.protocol.ledger import ReadBlocks
 from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.answer_windows import AnswerWindows
@@ -24,6 +24,7 @@ from kvledger.scheduler.no_local_cache import reachable
 from kvledger.scheduler.placement_hints import Home, PlacementHints
 from kvledger.scheduler.request_state import Admission
 from kvledger.scheduler.save_limit import SaveLimit
+from kvledger.scheduler.suspects import Suspects
 from kvledger.scheduler.write_back import WriteBack
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class Saves:
         admissions: Admissions,
         soft_pin: Callable[[Job], bool],
         limit: SaveLimit,
+        suspects: Suspects,
         *,
         prompts: bool,
         write_back: WriteBack | None,
@@ -66,6 +68,7 @@ class Saves:
         self.soft_pin = soft_pin
         self.prompts = prompts
         self._limit = limit
+        self._suspects = suspects
         self.pending: dict[Admission, float | None] = {}
         """Requests that may have blocks left to save, in the order of admission.
 
@@ -80,11 +83,11 @@ class Saves:
         self.order = EvictionOrder(self.blocks, self.admissions)
         self.ends = EndSaves(context, admissions, self._windows.tables, self._with_hints, self.order)
         self._with_cached_states: dict[Admission, None] = {}
-        self._suspect: set[int] = set()
+        self._changed: set[int] = set()
         self._after_nan: dict[int, int] = {}
         """By open job: the first position that may have been computed on NaN."""
-        self.discard: list[Job] = []
-        """Jobs for the next `StepPlan.discard`."""
+        self.discard: list[Discard] = []
+        """For the next `StepPlan.discard`."""
 
     @property
     def has_work(self) -> bool:
@@ -237,6 +240,7 @@ class Saves:
         return self.plan.hit(self._left_to_prefill(request))
 
     def _with_hints(self, admission: Admission, job: Job) -> Job:
+        job = self._suspects.with_cached(job, self.confirmed.of_others(job, admission.request))
         with self.observer.faults.contained("placing a save"):
             home, beside = admission.home or Home()
             keep = self.options.of(admission.request).keep and self.soft_pin(job)
@@ -361,7 +365,7 @@ class Saves:
         """Check `PinnedNotFreed` at run time. If a block has lost its hash while pinned, the save's objects will be removed."""
         for one in released:
             if self.blocks.changed(one.job_id):
-                self._suspect.add(one.job_id)
+                self._changed.add(one.job_id)
                 meaning = (
                     f"a block of save job {one.job_id} lost its hash; the job's objects are removed; report this bug"
                 )
@@ -371,8 +375,16 @@ class Saves:
         """A step's output shows NaN in these requests. Their saves of this step are refused, and so are all later ones.
 
         The step may have read the NaN from the cache. So the objects of their saves that have begun are removed afterwards.
+        The same goes for each open save of a block that is suspect now (`UndoesOpenSave`).
         """
         self._after_nan |= dict.fromkeys(self.confirmed.computed_nan(request_ids), 0)
+        admissions = filter(None, map(self.admissions.get, request_ids))
+        if removed := {name for admission in admissions for name in self._suspects.computed_nan(admission)}:
+            for job_id, position in self.confirmed.marks.saves_of(removed).items():
+                self._remove_from(job_id, position)
+
+    def _remove_from(self, job_id: int, position: int) -> None:
+        self._after_nan[job_id] = min(position, self._after_nan.get(job_id, position))
 
     def found_nan(self, job_id: int, position: int) -> None:
         """A rank has found NaN in this block of a save. Note what may build on it, so that those objects are removed afterwards.
@@ -381,7 +393,7 @@ class Saves:
         ended yet.
         """
         if self.confirmed.marks.is_open(job_id):  # otherwise the rank has given the job up
-            self._after_nan[job_id] = min(position, self._after_nan.get(job_id, position))
+            self._remove_from(job_id, position)
             self._after_nan |= dict.fromkeys(self.confirmed.found_nan(job_id, position), 0)
 
     def settle(self, settled: Settled) -> Sequence[bytes]:
@@ -393,13 +405,13 @@ class Saves:
         if settled.bad and settled.current and (admission := self.admissions.get(settled.request_id)):
             self.pending[admission] = None
         first = self._after_nan.pop(job.job_id, None)
-        if job.job_id in self._suspect:
-            self._suspect.remove(job.job_id)
-        elif first is not None and (stored := sorted(set(range(first, len(job.hashes))).difference(settled.bad))):
-            # The keys of the bad positions may have a healthy engine's objects.
-            block_ids, hashes = tuple(job.block_ids[p] for p in stored), tuple(job.hashes[p] for p in stored)
-            job = replace(job, block_ids=block_ids, hashes=hashes)
-        else:
-            return ()
-        self.discard.append(job)
-        return job.hashes
+        removed: tuple[bytes, ...] = ()
+        if job.job_id in self._changed:
+            self._changed.remove(job.job_id)
+            removed = job.hashes
+        elif first is not None:  # the keys of the bad positions may have a healthy engine's objects
+            removed = tuple(job.hashes[p] for p in sorted(set(range(first, len(job.hashes))).difference(settled.bad)))
+        self._suspects.settled(settled, stays=not removed)
+        if removed:
+            self.discard.append(Discard(removed, job.epoch))
+        return removed

@@ -48,6 +48,7 @@ from kvledger.scheduler.admissions import Admissions
 from kvledger.scheduler.context import Context
 from kvledger.scheduler.early_loads import EarlyLoads
 from kvledger.scheduler.epochs import Epoch
+from kvledger.scheduler.handovers import HandedOverMedia
 from kvledger.scheduler.lookup.hits import LATER, AcceptedLoad, Hits, Offer
 from kvledger.scheduler.lookup.reasons import Reason
 from kvledger.scheduler.lookup.request_lookups import RequestLookups
@@ -58,6 +59,7 @@ from kvledger.scheduler.replication_check import NOT_REPLICATED, ReplicationChec
 from kvledger.scheduler.request_state import Admission, RequestState
 from kvledger.scheduler.save_limit import SaveLimit
 from kvledger.scheduler.saves import Handed, Saves
+from kvledger.scheduler.suspects import Suspects
 from kvledger.scheduler.upkeep import Store, Upkeep
 from kvledger.scheduler.weights import Weights
 from kvledger.scheduler.write_back import WriteBack
@@ -138,6 +140,7 @@ class SchedulerSide:
         """The kinds of jobs that are not made, because of the engine's role, a rank's dead thread, or ranks that differ."""
         self._distrusts_handovers = may_save and not self._settings.save_decode_cache
         """A decode engine's answers rest on handovers, so an operator who wants them saved has to trust those."""
+        self._handed_over_media = HandedOverMedia()
         self._requests: dict[Request, RequestState] = {}
         self._admissions = Admissions(requests=self._requests)
         self._arrivals = itertools.count()
@@ -160,6 +163,9 @@ class SchedulerSide:
         asked = None if lookups is None else RequestLookups(context, lookups, store.prefetch_blocks)
         self._hits = Hits(context, asked, self._forget, store.prefetch_blocks)
         self._weights = Weights(context, drop_lookups=self._hits.reset)
+        self._suspects = Suspects(context, lambda names: self._forget(names, clock(), names), self._hits.reset)
+        if lookups is not None:
+            lookups.withheld = self._suspects.withheld
         saves_prompts = may_save and not decoded_only
         self._upkeep = Upkeep(
             context, store, lookups, self._most_saved, self.cache_problems, saves_prompts=saves_prompts
@@ -179,6 +185,7 @@ class SchedulerSide:
             self._admissions,
             self._upkeep.retention.soft_pin,
             self.save_limit,
+            self._suspects,
             prompts=not decoded_only,
             write_back=self._write_back,
         )
@@ -190,6 +197,8 @@ class SchedulerSide:
             self._replication_check,
             self._write_back,
             self._weights,
+            self._suspects,
+            self._handed_over_media,
             self._upkeep,
             self.blocks,
             self.confirmed,
@@ -231,12 +240,20 @@ class SchedulerSide:
         """vLLM has a new request. vLLM does not call this when a streaming-input session grows."""
         state = self._state(request)
         self._weights.arrived(request)
+        self._note_media(request)
         self.save_limit.arrived(request)
         if unsure := self._upkeep.arrived(state):
             self._forget(unsure, self._clock(), ())  # a save checks these blocks, and saves what was evicted
         if Kind.LOAD not in self._stopped_kinds:
             with self._contained("lookups"):
                 self._hits.arrived(state.hit)
+
+    def _note_media(self, request: "Request") -> None:
+        """A running request may reach its media only in a later step, and then gets the outputs that this request brings."""
+        if self._distrusts_handovers and self._handed_over_media.note(request):
+            for admission in self._admissions.values():
+                if self._handed_over_media.are_in(admission.request):
+                    self.confirmed.reads_handed_over_media(admission.request)
 
     def may_load(self, request: "Request") -> bool:
         """Whether `match` may offer a hit. An earlier miss does not count while the keys may be about to change."""
@@ -298,6 +315,9 @@ class SchedulerSide:
         self._weights.admitted(request, has_load=load is not None)
         if state.is_handover and load is None and self._distrusts_handovers:
             self.confirmed.distrust_handover(request)
+        self._note_media(request)  # a streaming-input session may have new media
+        if self._handed_over_media.are_in(request):
+            self.confirmed.reads_handed_over_media(request)
         admission = self._admissions.current(request)
         if request.resumable and self._may_resume_wrongly(admission):
             self.confirmed.dropped_token(request)
@@ -345,7 +365,9 @@ class SchedulerSide:
         verdicts = self.confirmed.begin_step(output, saves)
         cancelled = (*self._cancelled, *verdicts.refused)
         self._cancelled.clear()
-        discard, self._saves.discard = tuple(self._saves.discard), []
+        discard = (*self._saves.discard, *self._suspects.discard)
+        if discard:
+            self._saves.discard, self._suspects.discard = [], []
         if not is_quiet:
             has_work = self.has_open_jobs() or any(part.has_work for part in self._polled_parts)
             self._quiet_tokens = None if has_work else tokens
@@ -410,7 +432,7 @@ class SchedulerSide:
         saves = self._saves.emit(output, now)
         # Other empty steps only wait for transfers. New pins would keep an idle engine busy, and delay a reset.
         if output.num_scheduled_tokens or has_loads or output.finished_req_ids:
-            saves += self._write_back.emit(now)
+            saves += [self._suspects.with_cached(job, range(len(job.hashes))) for job in self._write_back.emit(now)]
         return saves
 
     def _sibling_loads(self) -> None:
@@ -495,6 +517,11 @@ class SchedulerSide:
         """The saves in which ranks have found NaN, each with the block's position. Call this before `apply_reports`."""
         for job_id, position in nan_blocks:
             self._saves.found_nan(job_id, position)
+
+    def found_suspects(self, suspect_saves: Iterable[tuple[int, Sequence[int]]]) -> None:
+        """The saves that ranks have dropped, each with the positions of its suspect blocks. Call this before `apply_reports`."""
+        for job_id, positions in suspect_saves:
+            self._suspects.noted(job_id, positions)
 
     def time_loads(self, load_seconds: Iterable[tuple[int, float]]) -> None:
         """The time that ranks have needed for the loads which they report with this step."""
@@ -691,7 +718,8 @@ class SchedulerSide:
 
         While this holds, vLLM makes steps even without requests (`EmptyStep`).
         """
-        has_news = bool(self._saves.discard) or self._upkeep.has_uses or self._hits.prefetches.have_news
+        has_discards = bool(self._saves.discard or self._suspects.discard)
+        has_news = has_discards or self._upkeep.has_uses or self._hits.prefetches.have_news
         return self._ledger.has_open_jobs() or has_news or self._replication_check.awaits_samples
 
     def _most_saved(self, request: "Request") -> int:

@@ -166,7 +166,7 @@ class Upkeep:
         request, kept = state.request, Kept()
         if self._uses is not None:
             with self._in_uses:
-                turn = self._turns.of(state.turn, request.num_computed_tokens)
+                turn = None if state.had_nan else self._turns.of(state.turn, request.num_computed_tokens)
                 self._uses.finished(turn, state.last_load, last_saves)
         if self._request_log is not None:
             with self._context.faults.contained("the record of requests"):

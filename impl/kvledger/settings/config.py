@@ -208,7 +208,7 @@ class Settings:
         False,
         config_values.flag,
         "Saves the KV of generated tokens as well as that of prompts. Turn it on if the next turn of a chat may go to "
-        "a different engine. In disaggregated prefill, it also trusts the KV that another engine hands over.",
+        "a different engine. It also trusts the KV and the encoder outputs that another engine hands over.",
         group=Group.MAIN,
         hits=Hits.KEPT,
     )

@@ -103,6 +103,7 @@ class RankParts:
         self.load_times = LoadTimes(clock)
         self.locations = Locations()
         self.nan_blocks = deque[tuple[int, int]]()
+        self.suspect_saves = deque[tuple[int, tuple[int, ...]]]()
 
     def make_threads(
         self,
@@ -223,6 +224,7 @@ class RankParts:
             slot_timeout_s=min(SLOT_SHARE * settings.transfer_timeout_s, settings.stall_timeout_s),
             load_times=self.load_times,
             nan_blocks=self.nan_blocks,
+            suspect_saves=self.suspect_saves,
         )
 
     def _log_layouts(self, objects: RankObjects) -> None:

@@ -71,6 +71,8 @@ class StepResults:
     """The samples that the scheduler side has asked for."""
     nan_blocks: list[tuple[int, int]] = field(default_factory=list)
     """Each save that has found NaN, and the block's position. This is sent no later than the block's release."""
+    suspect_saves: list[tuple[int, tuple[int, ...]]] = field(default_factory=list)
+    """Each save that was dropped for its suspect blocks, and their positions. This is sent no later than its report."""
     packed_shares: list[tuple[int, float]] = field(default_factory=list)
     """This rank, and what is left of its objects after packing. It comes with a report, if it has changed."""
 
@@ -364,6 +366,8 @@ class RankSide:
                 self._tell_ended(report)
         while self.parts.nan_blocks:
             self._results.nan_blocks.append(self.parts.nan_blocks.popleft())
+        while self._results.reports and self.parts.suspect_saves:
+            self._results.suspect_saves.append(self.parts.suspect_saves.popleft())
         if self._results.reports:
             self._tell_packed_share()
         results = self._results

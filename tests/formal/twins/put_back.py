@@ -17,6 +17,7 @@ from kvledger.scheduler.end_saves import EndSaves
 from kvledger.scheduler.epochs import Epochs
 from kvledger.scheduler.lookup.hits import Hits
 from kvledger.scheduler.side import SchedulerSide
+from kvledger.scheduler.suspects import Suspects
 from kvledger.scheduler.weights import Weights
 from kvledger.scheduler.write_back import WriteBack
 from kvledger.vllm_glue import writes
@@ -211,6 +212,11 @@ def unheard_nan():
     return mock.patch.object(Marks, "computed_nan", return_value=0)
 
 
+def served_suspects():
+    """The hit of a request with NaN stays in the store."""
+    return mock.patch.object(Suspects, "computed_nan", return_value=())
+
+
 def unpinned_write_back():
     """vLLM can allocate the blocks of a write-back before the ranks have copied them."""
     pin, release = Blocks.pin, Blocks.release
@@ -296,6 +302,7 @@ TWINS = {
         read_in_sleep,
         saved_nan,
         unheard_nan,
+        served_suspects,
         unpinned_write_back,
         stale_note,
         never_written_back,

@@ -1,4 +1,5 @@
 """A real engine computes NaN for one request of a batch. That request leaves no KV behind, and its neighbours keep theirs.
+The hit of such a request is computed again.
 
 On a CPU, the conversion to FP8 turns NaN into 448. So the cache holds no NaN, and only one row of the model's output does.
 """
@@ -88,3 +89,7 @@ def test_only_the_request_with_nan_leaves_no_kv(model, name, environment, tmp_pa
         served.forget()
         assert hit_tokens(served, name, BEFORE, AFTER) == 2 * WHOLE_BLOCKS
         assert served.total(metrics.FAULTS.full_name, fault="NaN in KV") == 2
+
+        assert hit_tokens(served, name, [*BEFORE, NAN_TOKEN]) == WHOLE_BLOCKS
+        assert hit_tokens(served, name, BEFORE) == 0, "wrong KV"
+        assert hit_tokens(served, name, AFTER) == WHOLE_BLOCKS

@@ -26,6 +26,7 @@ from tests.simulated.published.order import plans_of
 HASH_BYTES = 16
 """A block's name begins with vLLM's hash, which has at least so many bytes."""
 BLOCKS_PER_LOAD = 64
+REMOVAL_S = 10.0
 Contents = dict[bytes, tuple[int, int, numpy.ndarray, int]]
 """By the beginning of a name: the turn, its tokens up to the end of the block, their digests, and its adapter's checksum."""
 
@@ -40,6 +41,7 @@ class Audit:
         self._adapters = Adapters()
         self._jobs: dict[tuple[int, int], Job] = {}
         self._cancelled: set[tuple[int, int]] = set()
+        self._last_load: Job | None = None
         self._epochs = {"": 0}
         self._salts: dict[bytes, int] = {}
         """Both have the checksums of `Weights`."""
@@ -58,6 +60,7 @@ class Audit:
         for job in plan.jobs:
             self._epochs.setdefault(job.epoch, weights.model)
             self._count_write_back(job)
+            self._last_load = job if job.kind is Kind.LOAD else self._last_load
         for new in output.scheduled_new_reqs:
             if not (salt := side._weights.adapters.salt(new.lora_request)):
                 continue
@@ -91,6 +94,15 @@ class Audit:
         self._cancelled.clear()
         found = sum(self._read(list(names), epoch, contents, is_owed=True) for epoch, names in owed.items())
         return found + sum(self._read(list(names), epoch, contents, is_owed=False) for epoch, names in doubtful.items())
+
+    def check_last_load_is_removed(self) -> None:
+        """The request of the last load has shown NaN. The ranks remove its objects in the background."""
+        load, deadline = self._last_load, time.monotonic() + REMOVAL_S
+        loads = [{block: name} for block, name in enumerate(load.hashes[-BLOCKS_PER_LOAD:], 1)]
+        while any(self._load(rank, loads, load.epoch) for rank in self._ranks):
+            if time.monotonic() > deadline:
+                raise Finding("suspect KV", "a request has computed NaN on its load, and those blocks still load")
+        self.seen["hits: removed after NaN"] += 1
 
     def _contents(self, clients: list[Client]) -> Contents:
         contents: Contents = {}

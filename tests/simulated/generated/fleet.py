@@ -58,7 +58,8 @@ FIXED_SETTINGS = {
 MUTED = "another connector loads"
 """kvledger stops saving, with this fault, when a sibling loads within a step."""
 REFUSALS = ("step taken back", "step failed", "unconfirmed blocks", "dropped: not confirmed")
-AFTER_NAN = ("NaN in KV", "computed on NaN", "dropped: computed on NaN")
+AFTER_NAN = ("NaN in KV", "computed on NaN", "dropped: computed on NaN", "suspect KV removed", "suspect KV kept")
+AFTER_ANY_NAN = ("suspect blocks", "dropped: suspect KV", "dropped: not confirmed")
 WITHHELD = ("old weights", "dropped: not confirmed")
 ALONE = ("alone after a reset", "weights changed")
 MOST_REPEATS = 300
@@ -388,6 +389,7 @@ class Fleet:
         self._note_mishaps(clients.values())
         self._seen["blocks: stored and read back"] += self._read_back()
         self._erasure.check_loads()
+        self._check_suspects(list(clients.values()))
         for number, client in clients.items():
             self._check_answer(number, client, clients.values())
             self._check_receipt(number, client)
@@ -405,6 +407,16 @@ class Fleet:
             pool.taken_back = 0
             pool.cached.clear()
             pool.starved.clear()
+
+    def _check_suspects(self, clients: list[Client]) -> None:
+        """Only a lone request is judged, because another may compute the blocks again and save them."""
+        if len(clients) != 1 or self._incidents.has_store_failed or self._setup.tier == "read-only database":
+            return
+        (client,) = clients
+        is_disturbed = client.was_cut_off or client.request.num_preemptions or client.request.has_failed_kv_load
+        is_plain = not (client.sibling_loads or client.turn.streams or client.turn.calls or self._has_just_expired)
+        if client.answer.shows_nan and client.answer.loaded and is_plain and not is_disturbed:
+            self._audit.check_last_load_is_removed()
 
     def _note_mishaps(self, clients: Iterable[Client]) -> None:
         """Asks only vLLM and the second connector, so kvledger cannot excuse itself."""
@@ -530,6 +542,8 @@ class Fleet:
             return True
         if fault in AFTER_NAN:
             return self._engines[engine].runner.has_nan
+        if fault in AFTER_ANY_NAN and self._has_nan:
+            return True
         if fault == MUTED:
             return self._is_muted
         if fault in REFUSALS:

@@ -43,6 +43,7 @@ class Answer:
     """Whether the request has computed on KV or pictures of other weights. vLLM allows that after an update without a reset."""
     loaded: bool = False
     """Whether the request waited for a load."""
+    shows_nan: bool = False
     tokens: int = 0
     """The number of tokens that it generated."""
 
@@ -221,7 +222,10 @@ class Runner:
     def nan_in_output(self, forward: Forward) -> dict[str, int]:
         """What kvledger's search in a real runner would add to the step's output."""
         shows = self.has_nan and self.shows_nan  # the request that should compute NaN may never run
-        return {name: 1 for name, work in forward.work.items() if work.request.is_wrong and shows}
+        with_nan = [name for name, work in forward.work.items() if work.request.is_wrong and shows]
+        for name in with_nan:
+            forward.work[name].request.script.answer.shows_nan = True
+        return dict.fromkeys(with_nan, 1)
 
     def _admit(self, new: NewRequestData) -> Work:
         script = self.scripts[new.req_id].at(len(new.prompt_token_ids))

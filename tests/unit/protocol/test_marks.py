@@ -330,3 +330,30 @@ class TestNan:
         engine.marks.end_step()
         assert engine.marks.computed_nan({"healthy"}, []) == 0
         assert [engine.marks.may_save(writer) for writer in writers] == [False, True, True]
+
+
+class TestSuspects:
+    def test_a_distrusted_block_is_not_saved_and_the_blocks_on_top_of_it_stay(self, engine):
+        engine.compute(engine.admit(), 1, 2, 3)
+        engine.step()
+        reader = engine.admit(1, 2, 3)
+        engine.compute(reader, 4)
+        engine.step()
+        engine.marks.distrust({2})
+        assert (engine.refusals, engine.confirmed()) == ([(Cause.SUSPECT, {2})], {1, 3, 4})
+        jobs = [engine.save(reader, block) for block in (1, 2, 4)]
+        assert engine.step() == [jobs[1]]
+        assert engine.admit(2).grade == ON_NAN
+
+    def test_only_confirmed_blocks_of_other_admissions_are_of_others(self, engine):
+        other, writer = engine.admit(), engine.admit()
+        engine.compute(other, 1, 5)
+        engine.compute(writer, 2)
+        engine.step()
+        engine.compute(other, 3)
+        assert engine.marks.of_others([2, 1, 3, 4, 5], writer) == [1, 4]
+
+    def test_each_open_save_of_some_names_is_found_with_its_first_such_position(self, engine):
+        for job_id, names in enumerate([(b"a", b"b", b"c"), (b"a",), (b"c",)], 1):
+            engine.marks.emitted(Job(job_id, Kind.STORE, 1, (1, 2, 3)[: len(names)], names), engine.admit())
+        assert engine.marks.saves_of({b"b", b"c"}) == {1: 1, 3: 0}

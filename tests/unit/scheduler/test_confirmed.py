@@ -6,7 +6,7 @@ import pytest
 from vllm.lora.request import LoRARequest
 from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, make_block_hash_with_group_id
 
-from kvledger.protocol import NO_BLOCK
+from kvledger.protocol import NO_BLOCK, Job, Kind
 from tests.support import ledgers
 from tests.unit.scheduler.core import BLOCK, STATE, WINDOW, Core, hash_at
 
@@ -82,7 +82,7 @@ def test_only_the_recovery_from_a_failed_step_may_take_the_hash_of_a_running_sav
     core.step()
     core.side.apply_reports([ledgers.done(job)])
     core.step()
-    assert [one.job_id for one in core.last_plan.discard] == ([] if has_failed else [job.job_id])
+    assert [one.hashes for one in core.last_plan.discard] == ([] if has_failed else [job.hashes])
 
 
 def test_a_block_loses_its_mark_when_it_is_allocated_again(core):
@@ -453,3 +453,42 @@ def test_the_refusals_in_the_plan_of_a_failed_step_are_told_again(core):
         core.step()
         core.schedule()
         assert core.last_plan.cancelled == (job.job_id,)
+
+
+def cached_by_another(core):
+    block = promise(core, writer := core.add())
+    core.schedule(writer, 6)
+    core.step()
+    return block
+
+
+def test_a_save_names_the_blocks_that_its_request_has_found_in_the_cache():
+    core = Core(WINDOW, may_save=False)
+    reader = hit(core, block := cached_by_another(core))
+    confirmed, job = core.side.confirmed, Job(1, Kind.STORE, 1, (block + 9, block), (b"new", b"hit"))
+    assert confirmed.of_others(job, reader) == [1]
+    core.schedule(reader, BLOCK)
+    promise(core, reader, 2 * BLOCK)
+    core.step()
+    core.step()
+    assert (confirmed.of_others(job, reader), confirmed.hit_tokens(reader)) == ([1], BLOCK)
+
+
+def test_a_distrusted_block_is_evicted_although_a_save_pins_it(core):
+    block = promise(core, writer := core.add())
+    (job,) = core.schedule(writer, 6)
+    core.step()
+    core.side.confirmed.distrust({block})
+    core.side.apply_reports([ledgers.done(job)])
+    assert (is_cached(core, block), faults(core)) == (False, {"suspect blocks": 1})
+    core.finish(writer)
+    assert core.new_blocks(core.pool.get_num_free_blocks())[-1] == block
+
+
+def test_a_request_that_reads_handed_over_media_is_not_saved_and_counts_once(core, caplog):
+    caplog.set_level(logging.INFO, "kvledger")
+    request, other = core.add("r"), core.add("other")
+    for _ in range(2):
+        core.side.confirmed.reads_handed_over_media(request)
+    assert (may_save(core, request, other), faults(core)) == ([False, True], {"handover not saved": 1})
+    assert [line.levelname for line in caplog.records if "ec_transfer_params" in line.message] == ["INFO"]

@@ -86,7 +86,7 @@ def test_a_save_is_removed_if_vllm_has_given_its_block_away(loses_pin):
     core.new_blocks(core.pool.get_num_free_blocks())
     core.side.apply_reports([ledgers.done(job)])
     core.step()
-    assert [one.job_id for one in core.last_plan.discard] == ([job.job_id] if loses_pin else [])
+    assert [one.hashes for one in core.last_plan.discard] == ([job.hashes] if loses_pin else [])
 
 
 @pytest.mark.parametrize("processor_cache_gb", [4, 0])

@@ -47,10 +47,10 @@ class RankContext:
     slot_timeout_s: float
     """The longest wait for staging memory. It is below `transfer_timeout_s`, and at most `stall_timeout_s`."""
     load_times: LoadTimes
-    damaged_loads: deque[int] = field(default_factory=lambda: deque(maxlen=256))
-    """The ids of the latest jobs that have read a wrong object from a lower tier."""
     nan_blocks: deque[tuple[int, int]] = field(default_factory=deque)
     """For the scheduler side: each save that has found NaN, and the position of that block in the job."""
+    suspect_saves: deque[tuple[int, tuple[int, ...]]] = field(default_factory=deque)
+    """For the scheduler side: each save that was dropped for its suspect blocks, and their positions."""
 
     def below_memory(self, job: Job | Use) -> dict[object, WatchedTier]:
         """The tier of each entry of `from_disk`. A rank that lacks such a tier asks the store's memory."""

@@ -10,7 +10,7 @@ import torch
 from kvledger.cipher import ENCRYPTION_BYTES
 from kvledger.keys import COMPRESSED, ENCRYPTED, PACKED, RETIRED, Form, Heads, KeySpace, Piece, by_form
 from kvledger.labels import label_of
-from kvledger.protocol import Job, Kind, Use
+from kvledger.protocol import Discard, Job, Kind, Use
 from kvledger.worker.memory.checksum import Checksum, Crc32c
 from kvledger.worker.memory.head_layouts import HeadsByLayer
 from kvledger.worker.memory.layout import CacheLayout
@@ -223,6 +223,13 @@ class RankObjects:
         if not blocks.forms:
             return self.key_space.object_keys(shard=self.shard, names=blocks.hashes, epoch=blocks.epoch)
         return [self.object_key(blocks, position) for position in range(len(blocks.hashes))]
+
+    def discarded_keys(self, discard: Discard) -> list[str]:
+        """The objects from which this rank would read these blocks."""
+        blocks = UsedBlocks(discard.hashes, discard.epoch, discard.forms, home=b"")
+        if not blocks.forms:
+            return self.object_keys(blocks)
+        return [key for position in range(len(blocks.hashes)) for key in self.keys_at(blocks, position)]
 
     def object_key(self, blocks: Named, position: int) -> str:
         form, name = self.form_of(blocks, position), blocks.hashes[position]

@@ -30,6 +30,8 @@ class SaveProgress:
         """By position, from the first copy on."""
         self.stored: dict[int, int] = {}
         """By position: the store's answer to whether it has the object. The first batch asks for the whole job."""
+        self.is_suspect = False
+        """Whether a note has refused the job. No tier gets its objects then."""
         self.has_taken_back = False
         """Whether the job has removed objects to make room. The room that it makes itself earns it no further waits."""
         self._outcome = Outcome(set(share))

@@ -79,7 +79,7 @@ def test_swapped_objects_are_counted_and_removed_and_end_the_load(direct, writer
     *_, one, other = keys = list(objects(5, 2, shards=writer))
     held[one], held[other] = held[other], held[one]
     assert rank.load() == [(Result.FAILED, (0, 1, 2, 3))]
-    assert rank.faults.counts() == {"get wrong checksum": 2}
+    assert (rank.faults.counts(), list(rank.context.store.damaged_loads)) == ({"get wrong checksum": 2}, [1])
     assert [key for key in keys if key in held] == keys[:writer], "the objects of the other rank stay"
     assert direct or not rank.filled()
 

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from kvledger.keys import Note
 from kvledger.mooncake.codes import Code
 from kvledger.protocol import Kind, Result
 from kvledger.runtime.health import Health
@@ -366,6 +367,20 @@ def test_each_tier_that_does_not_get_the_slot_copies_from_the_memory_later(first
     calls = [mock.call.before_save(batches[0].job), *map(mock.call.write_later, batches)]
     assert [call for call in second.mock_calls if call != mock.call.takes_objects()] == calls
     assert first.write_later.call_count == (0 if first_borrows else 2)
+
+
+@pytest.mark.parametrize(("from_cache", "is_dropped"), [((0, 1), True), ((0, 2), False)])
+def test_a_note_on_a_cached_block_keeps_its_job_out_of_all_tiers_and_spares_other_jobs(from_cache, is_dropped):
+    rank, lent = Storer(), []
+    rank.add_folder(borrow=lambda batch: lent.append(batch.job.job_id))
+    (note,) = rank.context.objects.key_space.note_keys(Note.SUSPECT, [bytes([BLOCKS[1]])], "e")
+    rank.backend.objects[note] = b""
+    rank.gather(from_cache=from_cache)
+    rank.save.gather(rank.start(Kind.STORE, (3,), job_id=2), PASSED)
+    assert rank.send() == [(Result.DROPPED, ALL) if is_dropped else (Result.DONE, ()), (Result.DONE, ())]
+    assert rank.backend.objects.keys() - {note} == objects(3, *[] if is_dropped else BLOCKS).keys()
+    assert (1 in lent, list(rank.context.suspect_saves)) == ((False, [(1, (1,))]) if is_dropped else (True, []))
+    assert len(rank.given_back) == 3
 
 
 def test_while_the_store_is_away_a_save_waits_only_for_the_first_tier():

@@ -76,7 +76,7 @@ def test_a_damaged_file_is_removed_and_its_load_is_noted(rank, of):
     key, data = objects(2, shards=of or 1).popitem()
     rank.write(objects(*BLOCKS, shards=of or 1) | {key: data[::-1]})
     run = rank.load(rank.job(forms=(Form(of=of),) * len(BLOCKS)))
-    assert (rank.loaded(), run.outcome.result, list(rank.context.damaged_loads)) == ({5}, Result.FAILED, [1])
+    assert (rank.loaded(), run.outcome.result, list(rank.context.store.damaged_loads)) == ({5}, Result.FAILED, [1])
     assert (rank.folder.has_each([key]), rank.faults.counts()) == ([False], {"read_file wrong checksum": 1})
 
 

@@ -12,7 +12,7 @@ from harness.memory_store import MemoryStore
 from harness.ranks import BareRank
 from kvledger.keys import Heads, KeySpace
 from kvledger.mooncake.codes import Code
-from kvledger.protocol import Job, Kind, Prefetches, Result, StepPlan, Use
+from kvledger.protocol import Discard, Job, Kind, Prefetches, Result, StepPlan, Use
 from kvledger.settings.storage import Storage
 from kvledger.worker.transfer.keeper import copies, marks, writes
 from tests.support.clock import FakeClock
@@ -245,5 +245,5 @@ def test_the_marks_of_an_earlier_epoch_hide_no_gap(rank, monkeypatch):
 
 def test_all_discards_of_a_step_reach_the_memory_and_both_tiers(rank):
     rank.save()
-    rank.step(discard=(rank.job(Kind.STORE, BLOCKS[1:4]), rank.job(Kind.STORE, BLOCKS[4:])))
+    rank.step(discard=(Discard(NAMES[1:4], "e"), Discard(NAMES[4:], "e")))
     assert [place.objects for place in (rank.memory, *rank.tiers.values())] == [objects(0)] * 3

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 
-from kvledger.protocol import Job, StepPlan, Use
+from kvledger.protocol import Discard, Job, StepPlan, Use
 from kvledger.runtime.clock import real_time, running_time
 from kvledger.runtime.times import PUT_TIMEOUT_S
 from kvledger.runtime.work_queue import WorkQueue
@@ -72,32 +72,35 @@ class Keeper:
         self._add(partial(self._write_missing, batch.job, groups), len(batch.positions))
 
     def follow(self, plan: StepPlan) -> None:
-        for job in plan.discard:
-            self.discard(job)
+        for blocks in plan.discard:
+            self.discard(blocks)
         for use in plan.uses:
             self.used(use)
         self.prefetcher.follow(plan.prefetches, plan.jobs)
 
     def load_ended(self, load: Job, bad: Collection[int]) -> None:
-        """A power cut tears many files, and a load stops at the first. So the objects that it has left out are checked now."""
+        """After a wrong object in any tier, check this tier's copies of all that the load has left out, and remove the wrong ones.
+
+        A power cut tears many files, and a load stops at the first. An object may also have been wrong before it reached any
+        tier, and a new save would not replace its other copies.
+        """
         self.prefetcher.forget(load)
         if to_save := set(load.from_disk) - load.copy_up:
             self._saved_again.append(load.hashes[min(to_save)])
-        if bad and load.job_id in self._context.damaged_loads:
-            tiers = self._context.below_memory(load)
-            self._add(partial(self._check, load, [p for p in bad if tiers.get(p) is self._tier]), len(bad))
+        if bad and load.job_id in self._context.store.damaged_loads:
+            self._add(partial(self._check, load, list(bad)), len(bad))
 
     def used(self, use: Use) -> None:
         self._add(partial(self._use, use), len(use.names))
 
-    def discard(self, job: Job) -> None:
-        """Remove the objects of a save. No write of them that still waits is made."""
-        keys = self._objects.object_keys(job)
+    def discard(self, blocks: Discard) -> None:
+        """Remove the objects of these blocks. No write of them that still waits is made."""
+        keys = self._objects.discarded_keys(blocks)
         self.writes.remove(keys)
         # An earlier errand, or a running prefetch, may copy the objects.
         for step in (
             partial(self._tier.remove, keys),
-            partial(self.prefetcher.await_copies, job.hashes, PUT_TIMEOUT_S),
+            partial(self.prefetcher.await_copies, blocks.hashes, PUT_TIMEOUT_S),
             partial(self._context.store.remove, keys),
         ):
             self._errands.put((step, running_time()), size=0)

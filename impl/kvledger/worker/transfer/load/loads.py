@@ -151,7 +151,7 @@ class TierLoad(Transfer):
                 run.outcome.worsen(Result.FAILED)
         if wrong := _into_blocks(self._writer, Batch(run, group, positions, slot), arrived):
             run.outcome.worsen(Result.FAILED)
-            self.context.damaged_loads.append(run.job.job_id)
+            self.context.store.damaged_loads.append(run.job.job_id)
             self._tier.reject(objects.stored_keys(run.job, run.keys, group, wrong), len(wrong))
 
     def _not_prefetched(self, run: JobRun, positions: Sequence[int]) -> list[int]:

@@ -2,11 +2,13 @@
 
 from collections.abc import Sequence
 
+from kvledger.protocol import Result
 from kvledger.worker.memory.staging import Slot
 from kvledger.worker.transfer.base import Transfer
 from kvledger.worker.transfer.batch import JobRun
 from kvledger.worker.transfer.objects import ObjectGroup
 from kvledger.worker.transfer.outcome import classify_exists, classify_put
+from kvledger.worker.transfer.suspects import is_refused
 
 
 class DirectSave(Transfer):
@@ -17,6 +19,9 @@ class DirectSave(Transfer):
     def _move(self, run: JobRun) -> None:
         """The fence comes first: before the forward has run, a block holds its former bytes."""
         run.fence.wait(self.context.fence_timeout_s)
+        if is_refused(self.context, run.job):
+            run.outcome.worsen(Result.DROPPED)
+            return
         if share := self.context.objects.share(run.job):
             for position, answer in zip(share, self.context.store.has([run.keys[p] for p in share]), strict=True):
                 if answer != 0:

@@ -26,6 +26,7 @@ from kvledger.worker.transfer.objects import ObjectGroup, stays_in_memory
 from kvledger.worker.transfer.outcome import classify_exists, classify_put, says_store_down
 from kvledger.worker.transfer.send_queue import SaveProgress, SendQueue, SlotBatch
 from kvledger.worker.transfer.store.calls import StoreCallError
+from kvledger.worker.transfer.suspects import is_refused
 
 FIRST_PAUSE_S = 0.005
 LONGEST_PAUSE_S = 0.1
@@ -217,9 +218,10 @@ class StagedSave:
                     self._fail_as_unavailable(batch.progress)
                     self._end(batch, Result.UNAVAILABLE)
             return
-        offered = sum(len(batch.rows) for batch in mine)
-        size = sum(len(batch.keys) for batch in mine)
         try:
+            if not (mine := self._without_suspects(mine)):
+                return
+            offered = sum(len(batch.rows) for batch in mine)
             codes = self._skip_and_put(mine)
         except StoreCallError:
             health.failed(NAME)
@@ -231,9 +233,20 @@ class StagedSave:
         elif all(p.progress.goes_well for p in mine):
             health.worked(NAME)
         # A full store makes room a little at a time. A store that takes one object now and then earns only short waits.
+        size = sum(len(batch.keys) for batch in mine)
         earned_s = self._refused_retry_s * (offered - sum(len(batch.rows) for batch in mine)) / size
         self._retry_budget_s = min(self._refused_retry_s, self._retry_budget_s + earned_s)
         self._settle(mine, makes_room=earned_s > 0)
+
+    def _without_suspects(self, batches: list[SlotBatch]) -> list[SlotBatch]:
+        """End the batches of the new jobs that a note refuses, and return the others."""
+        new = dict.fromkeys(batch.progress for batch in batches if not batch.progress.stored)
+        refused = [progress for progress in new if is_refused(self.context, progress.job)]
+        for batch in batches:
+            if batch.progress in refused:
+                batch.progress.is_suspect = True
+                self._end(batch, Result.DROPPED)
+        return [batch for batch in batches if not batch.over]
 
     def _skip_and_put(self, mine: list[SlotBatch]) -> list[int]:
         """Put the objects that the store lacks, and return the codes that it has answered."""
@@ -376,7 +389,7 @@ class StagedSave:
             return
         batch.over = True
         batch.progress.worsen(result)
-        if batch.slot.motion.goes_on or not self._lend(batch):
+        if batch.slot.motion.goes_on or batch.progress.is_suspect or not self._lend(batch):
             self.staging.release(batch.slot)
         self._end_batch(batch.progress)
 

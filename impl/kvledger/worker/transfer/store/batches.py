@@ -1,8 +1,9 @@
 """Reads, writes and removes batches of objects in the store's memory, through the store client."""
 
 import contextlib
+from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvledger.mooncake.buffers import Buffers, registered
 from kvledger.mooncake.codes import Code, is_indeterminate
@@ -35,6 +36,8 @@ class StoreBatches:
     calls: StoreCalls
     buffers: Buffers
     into_blocks: bool = False
+    damaged_loads: deque[int] = field(default_factory=lambda: deque(maxlen=256))
+    """The ids of the latest jobs that have read a wrong object, from the store's memory or from a lower tier."""
 
     @property
     def _objects(self) -> RankObjects:
@@ -74,6 +77,7 @@ class StoreBatches:
     def reject(self, batch: Batch, positions: Sequence[int]) -> None:
         if positions:
             batch.run.outcome.worsen(Result.FAILED)
+            self.damaged_loads.append(batch.run.job.job_id)
             keys = self._objects.stored_keys(batch.run.job, batch.run.keys, batch.group, positions)
             self.reject_keys(keys, len(positions))
 

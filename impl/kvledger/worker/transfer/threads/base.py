@@ -7,13 +7,14 @@ The labels of metrics, and so the kinds of faults, call a thread a "lane".
 import abc
 import logging
 import threading
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 
 from kvledger.mooncake.host.cgroups import usable_cores
-from kvledger.protocol import Job, Kind
+from kvledger.protocol import Discard, Job, Kind
 from kvledger.runtime.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
@@ -24,6 +25,7 @@ from kvledger.worker.transfer.keeper.errands import Keeper
 from kvledger.worker.transfer.load.pieces import LoadPiece
 from kvledger.worker.transfer.save.direct import DirectSave
 from kvledger.worker.transfer.save.staged import StagedSave
+from kvledger.worker.transfer.suspects import remove_from_memory
 
 logger = logging.getLogger(__name__)
 
@@ -92,8 +94,8 @@ class RankThreads:
         """Ids of the loads that are in a silent call (`silence.py`)."""
         return set()
 
-    def discard(self, jobs: Iterable[Job]) -> None:
-        """Remove the objects of these saves, without holding up the step. This happens only after a bug or a NaN."""
+    def discard(self, discards: Sequence[Discard]) -> None:
+        """Remove these objects from the store's memory, without holding up the step. This happens only after a bug or a NaN."""
 
     def ask_to_stop(self) -> None:
         """Each thread ends after its current work."""
@@ -160,9 +162,9 @@ class TransferThreads(RankThreads, abc.ABC):
                     START_TIMEOUT_S,
                 )
 
-    def discard(self, jobs: Iterable[Job]) -> None:
-        keys = [key for job in jobs for key in self._context.objects.object_keys(job)]
-        threading.Thread(target=self._context.store.remove, args=(keys,), name="kvledger-discard", daemon=True).start()
+    def discard(self, discards: Sequence[Discard]) -> None:
+        remove = partial(remove_from_memory, self._context, discards)
+        threading.Thread(target=remove, name="kvledger-discard", daemon=True).start()
 
     def silent_loads(self) -> set[int]:
         for ident in self._context.store.calls.silence.newly_silent():
