@@ -196,7 +196,7 @@ class SocketServer:
     def _secret(self, request: Request) -> SecretAnswer:
         secret = self._store.secret
         if secret is None:
-            raise StoreError("local store", None, "a storage node has no secret of its own; set store_secret")
+            raise StoreError("local store", None, "only the local store has a secret of its own; set store_secret")
         try:
             offered = [bytes.fromhex(one) for one in request.secrets]
         except ValueError:
