@@ -5,21 +5,24 @@ minutes later. So it notes the files at both moments, on the model's configurati
 also begins the weights' digest when the load begins.
 
 A weight file with new times is read again. It is unchanged if the result equals that of a reading which had ended before.
-Without such a reading, both may have missed bytes that vLLM has got, so only the kernel can tell that nobody has written.
+Without such a reading, both may have missed bytes that vLLM has got, so `FileWatch` must tell that nobody has written.
 """
 
 import contextlib
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kvledger.errors import UnsupportedError
 from kvledger.identity import config_files
 from kvledger.identity.checkpoints import Source, files_of, is_of_training, place_of, weights_facts
+from kvledger.identity.digest_cache import DigestCache
 from kvledger.identity.hub import snapshot_commit
 from kvledger.identity.versions import release_facts
+from kvledger.identity.weights import weights_digest
 from kvledger.runtime.file_watch import FileWatch, is_newer_than_process
 from kvledger.settings.config import Settings
 from kvledger.vllm_glue import loading
@@ -77,6 +80,7 @@ def begin_load(vllm_config: "VllmConfig", settings: Settings | None) -> None:
         vars(model)[_LOAD_NOTE] = note = _Load()
         with contextlib.suppress(OSError, ValueError, KeyError):  # files without a note count as changed
             note.watch.add(_watched(model, load))
+            note.watch.sample(partial(weights_digest, full=False, cache=DigestCache.of(settings)))
     _begin_digests()
 
 

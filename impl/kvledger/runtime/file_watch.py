@@ -1,16 +1,17 @@
 """Tells a write to a file from a change of its metadata.
 
 `stat` cannot do that: a chmod leaves the same trace as a write in place that restores the mtime. inotify can, but it
-knows only what happens on this host.
+knows only what happens on this host. So files that other hosts can write are also compared by samples of their content.
 """
 
 import ctypes
+import functools
 import itertools
 import os
 import struct
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -55,6 +56,8 @@ class FileWatch:
         self._descriptor = -1
         self._numbers: dict[Path, int] = {}
         self._events: defaultdict[int, list[int]] = defaultdict(list)
+        self._has_same_samples: Callable[[], bool] = lambda: False
+        self._sampled: list[Path] = []
 
     def __reduce__(self) -> tuple[type, tuple[()], dict[str, object]]:
         """A copy has only the states, because the events can be read only once."""
@@ -71,6 +74,12 @@ class FileWatch:
             if number >= 0:
                 self._numbers[file] = number
             self.states = self.states | {file: FileState.of(file)}
+
+    def sample(self, digest_of: Callable[[Sequence[Path]], str]) -> None:
+        """Take samples of the watched files that other hosts can write. Raises OSError."""
+        if files := [file for file in self.states if not is_local(file)]:
+            before = digest_of(files)
+            self._sampled, self._has_same_samples = files, functools.cache(lambda: digest_of(files) == before)
 
     def stop(self) -> None:
         """Take in the events, which the methods below need. A user has only a few of inotify's descriptors."""
@@ -91,6 +100,10 @@ class FileWatch:
 
     def has_only_new_metadata(self, file: Path) -> bool:
         """Whether the file's metadata is known to have changed, and its content is known to be the same."""
+        if file in self._sampled and not self.is_rewritten(
+            file
+        ):  # only a writer that restores the mtime needs the samples
+            return FileState.of(file).mtime_ns == self.states[file].mtime_ns and self._has_same_samples()
         events = self._events_of(file)
         if self.is_rewritten(file) or _ATTRIB not in events or self._events[_OVERFLOW] or not is_local(file):
             return False

@@ -108,6 +108,10 @@ def overwrite(file, data=b"\x77"):
     os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
 
 
+def overwrite_with_other_weights(file):
+    overwrite(file, b"\x77" * (file.stat().st_size - 100_000))
+
+
 def overwrite_through_a_mapping(file):
     times = file.stat()
     with file.open("r+b") as content, mmap.mmap(content.fileno(), 0) as mapped:
@@ -149,12 +153,14 @@ def start_with(folder, monkeypatch):
     def start_with(change, *, is_digest_done, is_local=True):
         if not is_local:  # the kernel reports nothing of what another host does to a file
             monkeypatch.setattr(file_watch._libc, "inotify_add_watch", lambda *_: 1)
+            monkeypatch.setattr(file_watch, "is_local", lambda _: False)
         has_begun, may_read = threading.Event(), threading.Event()
         in_parallel = weights.in_parallel
 
         def delayed(*arguments):
             has_begun.set()
-            assert may_read.wait(HANG_S)
+            if threading.current_thread() is not threading.main_thread():
+                assert may_read.wait(HANG_S)
             return in_parallel(*arguments)
 
         for module in (weights, hub):
@@ -178,6 +184,21 @@ def start_with(folder, monkeypatch):
 def test_a_change_of_metadata_keeps_the_facts(folder, start_with, name, is_digest_done, is_local):
     start = start_with(METADATA[name], is_digest_done=is_digest_done, is_local=is_local)
     assert start.facts() == start.facts() == Start(folder).facts()
+
+
+@pytest.mark.parametrize("name", ["chmod", "chown"])
+def test_a_chmod_by_another_host_during_the_first_reading_keeps_the_facts(folder, start_with, name, monkeypatch):
+    monkeypatch.setattr(weights, "FULL_BELOW", 0)  # the samples of a small checkpoint are all of it
+    start = start_with(METADATA[name], is_digest_done=False, is_local=False)
+    assert start.facts() == start.facts() == Start(folder).facts()
+
+
+@pytest.mark.parametrize("change", [overwrite_with_other_weights, lambda file: (overwrite(file), os.utime(file))])
+def test_another_hosts_write_to_a_large_checkpoint_during_the_first_reading_is_refused(start_with, change, monkeypatch):
+    monkeypatch.setattr(weights, "FULL_BELOW", 0)
+    start = start_with(change, is_digest_done=False, is_local=False)
+    with refuses("model", naming="model.safetensors has changed"):
+        start.facts()
 
 
 @pytest.mark.parametrize("is_local", [True, False])

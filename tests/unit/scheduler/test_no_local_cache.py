@@ -17,6 +17,7 @@ from tests.unit.scheduler.test_confirmed import faults, is_saved
 def make_core(*groups, processor_cache_gb=4, interval=0, **facts):
     config = mock.MagicMock(
         max_concurrent_batches=1,
+        parallel_config=mock.MagicMock(nnodes=1, use_ray=False),
         scheduler_config=SimpleNamespace(max_num_batched_tokens=8192, policy="fcfs"),
         cache_config=CacheConfig(enable_prefix_caching=False, prefix_cache_retention_interval=interval),
         model_config=SimpleNamespace(multimodal_config=MultiModalConfig(mm_processor_cache_gb=processor_cache_gb)),
