@@ -240,8 +240,8 @@ class Settings:
         None,
         config_values.optional(config_values.text),
         "Your own name for the weights, which becomes part of the namespace. Set it if kvledger can identify the "
-        "weights neither by their files nor by a commit, as on S3, or if [a plugin changes the model]"
-        "(docs/reference/sharing.md#plugins-and-patches). Change it whenever the weights or that plugin's effect change.",
+        "weights neither by their files nor by a commit, as on S3, or if [a plugin or remote code builds, loads or runs "
+        "the model](docs/reference/sharing.md#plugins-and-patches). Change it whenever the weights or that code's effect change.",
         group=Group.SHARING,
         hits=Hits.KEPT,
     )

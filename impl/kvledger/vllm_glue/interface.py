@@ -83,7 +83,7 @@ NEEDED: Mapping[str, str] = {
     "vllm.v1.request:Request": """
         request_id block_hashes all_token_ids num_tokens num_prompt_tokens num_computed_tokens num_output_tokens num_preemptions
         max_tokens resumable kv_transfer_params lora_request mm_features prompt_embeds trace_headers __weakref__
-        num_in_flight_tokens num_stale_output_tokens priority arrival_time
+        num_in_flight_tokens num_stale_output_tokens priority arrival_time ec_transfer_params
         kv_hints shared_prefix_boundary replay_start skip_reading_external_kv|skip_reading_prefix_cache""",
 }
 """Names by module or class. `a|b`: either name. `f/2`: kvledger calls `f` with two arguments, `self` included."""
