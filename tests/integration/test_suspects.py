@@ -49,11 +49,9 @@ def suffer(engine, prompt=PROMPT):
 
 
 def await_removal(engine):
-    """The ranks' threads end when they have written the notes."""
     engine.await_files()
-    for thread in threading.enumerate():
-        if thread.name == "kvledger-discard":
-            thread.join(HANG_S)
+    for rank in engine.ranks:
+        rank.connector.rank_side.threads.await_discards(HANG_S)
 
 
 def blocks_in(folder):
@@ -112,6 +110,28 @@ def test_a_retry_does_not_overtake_the_removal(engines):
             assert (suffer(victim), serve(victim)) == (HIT, 0), "wrong KV"
         finally:
             may_remove.set()
+
+
+def test_a_program_that_ends_after_the_nan_still_removes_the_hit(engines):
+    """An engine inside a program steps after its last request only for as long as kvledger asks for that."""
+    serve(writer := engines())
+    victim, is_closing, remove = engines(), threading.Event(), StoreBatches.remove
+    rank, is_closed = victim.ranks[0].connector.rank_side, threading.Event()
+
+    def delayed(self, keys):
+        is_closing.wait(HANG_S)
+        is_closed.wait(0.5)  # only a rank that does not wait for the removal gets that far
+        remove(self, keys)
+
+    show_nan(victim, "victim")
+    with mock.patch.object(StoreBatches, "remove", delayed):
+        victim.run(victim.add("victim", PROMPT, 1).is_finished)
+        victim.run(lambda: not victim.connector.scheduler_side._engine._events.needs_step())
+        is_closing.set()
+        rank.close()
+        is_closed.set()
+    await_removal(victim)
+    assert writer.stored_keys() == [], "wrong KV"
 
 
 def test_the_engine_loads_the_blocks_again_when_it_has_saved_them_anew(engines):

@@ -217,7 +217,7 @@ class SchedulerSide:
             after_reset=self._after_reset,
             before_rank_call=self._before_rank_call,
             after_rank_call=self._weights.ranks_called,
-            needs_step=lambda: self.confirmed.marks.owes_verdicts,
+            needs_step=lambda: self.confirmed.marks.owes_verdicts or self._has_discards(),
             holds_blocks=self.holds_blocks,
             ended_jobs=lambda: self._ended_jobs,
             free_queue=self._write_back.queue if self._write_back else None,
@@ -718,9 +718,11 @@ class SchedulerSide:
 
         While this holds, vLLM makes steps even without requests (`EmptyStep`).
         """
-        has_discards = bool(self._saves.discard or self._suspects.discard)
-        has_news = has_discards or self._upkeep.has_uses or self._hits.prefetches.have_news
+        has_news = self._has_discards() or self._upkeep.has_uses or self._hits.prefetches.have_news
         return self._ledger.has_open_jobs() or has_news or self._replication_check.awaits_samples
+
+    def _has_discards(self) -> bool:
+        return bool(self._saves.discard or self._suspects.discard)
 
     def _most_saved(self, request: "Request") -> int:
         return 0 if Kind.STORE in self._stopped_kinds or self._ledger.mute else self._saves.most_tokens(request)

@@ -517,6 +517,7 @@ class RankSide:
             if not thread.join(max(0.1, deadline - real_time())):
                 self._give_up_thread(thread)
         self._threads.end_waiting()
+        self._threads.await_discards(max(0.0, deadline - real_time()) / 2)
         for keeper in self._threads.keepers:
             keeper.close(max(0.0, deadline - real_time()) / 2)  # the client needs the rest
         if self.parts.shared is not None:

@@ -6,16 +6,15 @@ The labels of metrics, and so the kinds of faults, call a thread a "lane".
 
 import abc
 import logging
-import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import partial
+from concurrent.futures import Future, wait
 from typing import Any
 
 import torch
 
 from kvledger.mooncake.host.cgroups import usable_cores
 from kvledger.protocol import Discard, Job, Kind
-from kvledger.runtime.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread
+from kvledger.runtime.background import RESTART_PAUSE_S, START_TIMEOUT_S, WorkerThread, call_in_thread
 from kvledger.settings.config import Settings
 from kvledger.worker.fence import Fence
 from kvledger.worker.memory.layout import CacheLayout
@@ -97,6 +96,9 @@ class RankThreads:
     def discard(self, discards: Sequence[Discard]) -> None:
         """Remove these objects from the store's memory, without holding up the step. This happens only after a bug or a NaN."""
 
+    def await_discards(self, timeout_s: float) -> None:
+        """Wait for the removals that have begun. Otherwise wrong objects would outlive an engine that ends right after a NaN."""
+
     def ask_to_stop(self) -> None:
         """Each thread ends after its current work."""
 
@@ -115,6 +117,7 @@ class TransferThreads(RankThreads, abc.ABC):
         self.device = context.objects.device
         self._silent: dict[WorkerThread[Any], Kind] = {}
         """Threads in a silent call, replaced or not."""
+        self._discards: list[Future[None]] = []
 
     # -- what differs between the transfer modes -----------------------------
 
@@ -163,8 +166,15 @@ class TransferThreads(RankThreads, abc.ABC):
                 )
 
     def discard(self, discards: Sequence[Discard]) -> None:
-        remove = partial(remove_from_memory, self._context, discards)
-        threading.Thread(target=remove, name="kvledger-discard", daemon=True).start()
+        def remove() -> None:
+            with self._context.faults.contained("the removal of wrong objects"):
+                remove_from_memory(self._context, discards)
+
+        self._discards = [one for one in self._discards if not one.done()]
+        self._discards.append(call_in_thread("kvledger-discard", remove))
+
+    def await_discards(self, timeout_s: float) -> None:
+        wait(self._discards, timeout_s)
 
     def silent_loads(self) -> set[int]:
         for ident in self._context.store.calls.silence.newly_silent():
