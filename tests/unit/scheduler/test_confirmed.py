@@ -465,10 +465,11 @@ def cached_by_another(core):
 def test_a_save_names_the_blocks_that_its_request_has_found_in_the_cache():
     core = Core(WINDOW, may_save=False)
     reader = hit(core, block := cached_by_another(core))
-    confirmed, job = core.side.confirmed, Job(1, Kind.STORE, 1, (block + 9, block), (b"new", b"hit"))
+    confirmed = core.side.confirmed
+    job = Job(1, Kind.STORE, 1, (core.block(reader, 0, 2 * BLOCK), block), (b"own", b"hit"))
     assert confirmed.of_others(job, reader) == [1]
-    core.schedule(reader, BLOCK)
     promise(core, reader, 2 * BLOCK)
+    core.schedule(reader, BLOCK)
     core.step()
     core.step()
     assert (confirmed.of_others(job, reader), confirmed.hit_tokens(reader)) == ([1], BLOCK)
